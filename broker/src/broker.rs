@@ -10,41 +10,43 @@ use std::time::{Duration, Instant};
 use broker_core::access::plain;
 use broker_core::access::plain::PlainAcl;
 use broker_core::access::users::User;
-use broker_core::ack::{AckTable, SendResponseEncoder};
+use broker_core::ack::{PendingSendAckTable, SendResponseEncoder};
 use broker_core::config_file::ConfigFileWriter;
-use broker_core::delay::delivery::{DeliveryTarget, DueMessageDeliverer};
+use broker_core::delay::delivery::{DueMessageDeliverer, DueMessageDestination};
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
 use broker_core::delay::timers::{TimerMessageService, TimerSettings};
-use broker_core::metadata::committer::{LocalFileCommitter, MetadataCommitter};
+use broker_core::metadata::committer::{LocalMetadataCommitter, MetadataCommitter};
 use broker_core::metadata::offset::ConsumerOffsetManager;
 use broker_core::metadata::request_mode::MessageRequestModeManager;
 use broker_core::metadata::subscription::SubscriptionGroupManager;
 use broker_core::metadata::topic::TopicConfigManager;
 use broker_core::metadata::users::UserManager;
-use broker_core::node::registrar::Registrar;
+use broker_core::node::registrar::NamesrvRegistrar;
 use broker_core::node::role::ReplicaRole;
 use broker_core::node::settings::BrokerSettings;
 use broker_core::node::stats::BrokerStatsManager;
 use broker_core::node::store_config::store_config;
-use broker_core::node::{BrokerNode, BrokerNodeParts, LifecyclePhase};
+use broker_core::node::{BrokerLifecyclePhase, BrokerNode, BrokerNodeParts};
 use broker_core::state::BrokerMetadata;
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
 use parking_lot::Mutex;
 use remoting::server::{self, ServerConfig};
 use remoting::{TlsContext, http};
-use store::{Clock, Disk, MessageArrival, MessageStore, RealDisk, SystemClock, Watermarks};
+use store::{
+    Clock, CommitLogWatermarks, Disk, MessageArrival, MessageStore, RealDisk, SystemClock,
+};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::acting_master::ActingMaster;
-use crate::context::AdminContext;
+use crate::context::BrokerServices;
 use crate::dledger::metadata::{self, ReplicatedMetadata};
 use crate::dledger::service::DLedgerHandle;
 use crate::ha::{self, HaService, metadata_sync};
-use crate::http::ProbeState;
-use crate::master_services::MasterServices;
+use crate::http::HealthProbeState;
+use crate::master_services::MasterOnlyServices;
 use crate::messaging::compaction::CompactionService;
 use crate::messaging::{group_commit, pull};
 use crate::processor::{self, Authorizer, RequestDispatcher};
@@ -69,7 +71,7 @@ const OUTBOX_LIMIT: usize = 4 * 1024 * 1024;
 
 /// Why a broker did not start, as one line for the user.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum BrokerStartError {
     /// The configuration cannot be used.
     #[error(transparent)]
     Config(#[from] config::broker::ConfigError),
@@ -131,11 +133,11 @@ fn warn_of_lost_topics(state: &BrokerState) {
 pub struct Broker {
     /// The state that all parts share.
     pub state: Arc<BrokerState>,
-    context: Arc<AdminContext>,
+    context: Arc<BrokerServices>,
     ha: Arc<HaService>,
-    status: Arc<ProbeState>,
+    status: Arc<HealthProbeState>,
     stop: CancellationToken,
-    duties: MasterServices,
+    duties: MasterOnlyServices,
     acting_master: Arc<ActingMaster>,
     compaction: Arc<CompactionService>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -145,7 +147,7 @@ pub struct Broker {
 impl Broker {
     /// Opens the store, binds the ports and starts all parts. Returns when the broker serves; it
     /// registers right after.
-    pub async fn start(settings: BrokerSettings) -> Result<Arc<Self>, StartError> {
+    pub async fn start(settings: BrokerSettings) -> Result<Arc<Self>, BrokerStartError> {
         Self::start_with_clock(settings, Arc::new(SystemClock)).await
     }
 
@@ -153,7 +155,7 @@ impl Broker {
     pub async fn start_with_clock(
         settings: BrokerSettings,
         clock: Arc<dyn Clock>,
-    ) -> Result<Arc<Self>, StartError> {
+    ) -> Result<Arc<Self>, BrokerStartError> {
         Self::start_on_disk(settings, clock, Arc::new(RealDisk)).await
     }
 
@@ -162,15 +164,15 @@ impl Broker {
         settings: BrokerSettings,
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
-    ) -> Result<Arc<Self>, StartError> {
+    ) -> Result<Arc<Self>, BrokerStartError> {
         let mut settings = settings;
         settings.resolve_advertised().await?;
         let tls = settings.tls()?;
         let (acl, migrated) = load_accounts(&settings, &tls)?;
-        let listeners = ClientListeners::bind(&settings)?;
+        let listeners = ClientPortListeners::bind(&settings)?;
         let listen_address = listeners.address;
         let replication = ha::HaListener::bind(&settings, listen_address.port())
-            .map_err(|(address, source)| StartError::Bind { address, source })?;
+            .map_err(|(address, source)| BrokerStartError::Bind { address, source })?;
         let status = serve_probes(&settings)?;
 
         let mut store_config = store_config(&settings, &settings.raw);
@@ -178,7 +180,7 @@ impl Broker {
         if let (Some(group), Some(directory)) = (&settings.dledger, &settings.commit_log_path) {
             let address = SocketAddr::new(settings.bind_address, group.port);
             let ready = dledger::service::prepare(group, directory.clone(), address)
-                .map_err(|source| StartError::Bind { address, source })?;
+                .map_err(|source| BrokerStartError::Bind { address, source })?;
             store_config.frames = Some(store::RaftLogConfig {
                 committed: ready.committed,
             });
@@ -222,9 +224,9 @@ impl Broker {
                 return Err(error);
             }
         };
-        let duties = MasterServices::new(&state);
+        let duties = MasterOnlyServices::new(&state);
         let broker = Arc::new(Self {
-            context: Arc::new(AdminContext {
+            context: Arc::new(BrokerServices {
                 state: Arc::clone(&state),
                 group: OnceLock::new(),
             }),
@@ -247,31 +249,34 @@ impl Broker {
             warn_of_lost_topics(state);
         }
         state.metadata.topics.persist();
-        let thread = registration::start(registration, state).map_err(StartError::Thread)?;
+        let thread = registration::start(registration, state).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
         broker.listen_to_store();
-        broker.compaction.start().map_err(StartError::Thread)?;
-        ha::start(state, &broker.ha, replication).map_err(StartError::Thread)?;
+        broker
+            .compaction
+            .start()
+            .map_err(BrokerStartError::Thread)?;
+        ha::start(state, &broker.ha, replication).map_err(BrokerStartError::Thread)?;
         let thread =
-            metadata_sync::start(state, broker.stop.clone()).map_err(StartError::Thread)?;
+            metadata_sync::start(state, broker.stop.clone()).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
         broker.follow_role_changes()?;
         if let (Some(prepared), Some(tables), Some(group)) =
             (prepared, tables, state.node.settings.dledger.clone())
         {
-            let group =
-                DLedgerHandle::start(state, prepared, group, tables).map_err(StartError::Group)?;
+            let group = DLedgerHandle::start(state, prepared, group, tables)
+                .map_err(BrokerStartError::Group)?;
             let _ = broker.context.group.set(group);
         }
         broker.add_missing_users(migrated);
         broker.serve_clients(listeners);
         broker.spawn_duties();
-        state.node.enter(LifecyclePhase::Running);
+        state.node.enter(BrokerLifecyclePhase::Running);
         Ok(broker)
     }
 
     /// Accepts connections, and reloads certificates and accounts when their files change.
-    fn serve_clients(self: &Arc<Self>, listeners: ClientListeners) {
+    fn serve_clients(self: &Arc<Self>, listeners: ClientPortListeners) {
         let state = &self.state;
         self.serve(listeners.main, false);
         if let Some(vip) = listeners.vip {
@@ -411,7 +416,7 @@ impl Broker {
     }
 
     /// Starts and stops the work that only a master does, now and after every change of the role.
-    fn follow_role_changes(&self) -> Result<(), StartError> {
+    fn follow_role_changes(&self) -> Result<(), BrokerStartError> {
         let state = &self.state;
         let mut roles = state.node.role.subscribe();
         let first = roles.borrow_and_update().role;
@@ -421,11 +426,13 @@ impl Broker {
             .set_role(first == ReplicaRole::Master);
         if first == ReplicaRole::Master {
             state.correct_offsets();
-            let started = self.duties.start(&DeliveryTarget::OwnLog);
-            started.map_err(StartError::Thread)?;
+            let started = self.duties.start(&DueMessageDestination::OwnLog);
+            started.map_err(BrokerStartError::Thread)?;
         }
-        state.timers.start().map_err(StartError::Thread)?;
-        self.acting_master.start().map_err(StartError::Thread)?;
+        state.timers.start().map_err(BrokerStartError::Thread)?;
+        self.acting_master
+            .start()
+            .map_err(BrokerStartError::Thread)?;
         let (broker, stop) = (Arc::clone(&self.state), self.stop.clone());
         let duties = self.duties.clone();
         let mut played = first;
@@ -447,7 +454,7 @@ impl Broker {
                 let duties = duties.clone();
                 // `stop` waits for threads, so call it on a thread that may block.
                 let played = tokio::task::spawn_blocking(move || match role {
-                    ReplicaRole::Master => duties.start(&DeliveryTarget::OwnLog),
+                    ReplicaRole::Master => duties.start(&DueMessageDestination::OwnLog),
                     ReplicaRole::Slave | ReplicaRole::Undecided => {
                         duties.stop();
                         Ok(())
@@ -523,7 +530,7 @@ impl Broker {
     /// done.
     pub async fn shutdown(self: &Arc<Self>) {
         let state = &self.state;
-        if !state.node.enter(LifecyclePhase::Draining) {
+        if !state.node.enter(BrokerLifecyclePhase::Draining) {
             return;
         }
         if self.context.group.get().is_some() {
@@ -539,7 +546,7 @@ impl Broker {
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
         self.ha.drained(state, drain).await;
-        state.node.enter(LifecyclePhase::Stopped);
+        state.node.enter(BrokerLifecyclePhase::Stopped);
         state.acks.give_up_replicated();
         self.stop.cancel();
         let tasks = std::mem::take(&mut *self.tasks.lock());
@@ -609,7 +616,7 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[MessageArrival]) {
     }
 }
 
-fn watermark_moved(state: &Arc<BrokerState>, marks: &Watermarks) {
+fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
     // If a thread of the store calls this, it should continue to write or flush soon.
     let elsewhere = !group_commit::is_worker() && state.acks.waiting() > MAX_INLINE_ACKS;
     state.watermark_moved(marks, elsewhere);
@@ -627,18 +634,18 @@ fn build(
 ) -> Result<
     (
         Arc<BrokerState>,
-        broker_core::node::registrar::RegistrarReceiver,
+        broker_core::node::registrar::NamesrvRegistrarReceiver,
     ),
-    StartError,
+    BrokerStartError,
 > {
     let raw = settings.raw.clone();
-    let saver = Arc::new(ConfigFileWriter::start().map_err(StartError::Thread)?);
+    let saver = Arc::new(ConfigFileWriter::start().map_err(BrokerStartError::Thread)?);
     let file = |name: &str| -> PathBuf { settings.root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
-    let (registrar, pending) = Registrar::new();
+    let (registrar, pending) = NamesrvRegistrar::new();
     let agreement: Arc<dyn MetadataCommitter> = match &tables {
         Some(tables) => Arc::clone(tables) as _,
-        None => Arc::new(LocalFileCommitter::new(Arc::clone(&saver))),
+        None => Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver))),
     };
     let topics = Arc::new(TopicConfigManager::load(
         file("topics.json"),
@@ -711,7 +718,7 @@ fn build(
     });
     let config = node.config();
     let writer = SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
-    let acks = AckTable::new(writer, Arc::clone(&node.metrics));
+    let acks = PendingSendAckTable::new(writer, Arc::clone(&node.metrics));
     let metadata = BrokerMetadata {
         topics,
         groups,
@@ -733,7 +740,7 @@ fn build(
 }
 
 /// The bound ports for clients.
-struct ClientListeners {
+struct ClientPortListeners {
     main: TcpListener,
     /// The local address of `main`.
     address: SocketAddr,
@@ -742,8 +749,8 @@ struct ClientListeners {
     grpc: Vec<(TcpListener, bool)>,
 }
 
-impl ClientListeners {
-    fn bind(settings: &BrokerSettings) -> Result<Self, StartError> {
+impl ClientPortListeners {
+    fn bind(settings: &BrokerSettings) -> Result<Self, BrokerStartError> {
         let raw = &settings.raw;
         let at = |port| SocketAddr::new(settings.bind_address, port);
         let (main, address) = bind(at(raw.listen_port))?;
@@ -775,7 +782,7 @@ impl ClientListeners {
 fn load_accounts(
     settings: &BrokerSettings,
     tls: &TlsContext,
-) -> Result<(Option<Arc<PlainAcl>>, Vec<User>), StartError> {
+) -> Result<(Option<Arc<PlainAcl>>, Vec<User>), BrokerStartError> {
     let raw = &settings.raw;
     if (raw.acl_enable || raw.authentication_enabled) && !tls.is_mutual() {
         tracing::warn!(
@@ -796,8 +803,8 @@ fn load_accounts(
     Ok((acl, migrated))
 }
 
-fn serve_probes(settings: &BrokerSettings) -> Result<Arc<ProbeState>, StartError> {
-    let status = Arc::new(ProbeState::default());
+fn serve_probes(settings: &BrokerSettings) -> Result<Arc<HealthProbeState>, BrokerStartError> {
+    let status = Arc::new(HealthProbeState::default());
     let http = match settings.raw.http_port {
         0 => None,
         port => {
@@ -809,7 +816,7 @@ fn serve_probes(settings: &BrokerSettings) -> Result<Arc<ProbeState>, StartError
                 http::serve_on_default_port(address, health)
             } else {
                 let served = http::serve(address, health);
-                Some(served.map_err(|source| StartError::Bind { address, source })?)
+                Some(served.map_err(|source| BrokerStartError::Bind { address, source })?)
             }
         }
     };
@@ -817,10 +824,10 @@ fn serve_probes(settings: &BrokerSettings) -> Result<Arc<ProbeState>, StartError
     Ok(status)
 }
 
-fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BrokerStartError> {
     remoting::listen::bind(address)
         .and_then(|(listener, address)| Ok((TcpListener::from_std(listener)?, address)))
-        .map_err(|source| StartError::Bind { address, source })
+        .map_err(|source| BrokerStartError::Bind { address, source })
 }
 
 /// Number of the day in local time, for "yesterday" and "today" in the statistics.

@@ -9,10 +9,10 @@ use anyhow::{Context as _, ensure};
 use broker_core::node::settings::BrokerSettings;
 use clap::Parser;
 use config::broker::{
-    BrokerConfig, ConfigSource, ConfigWarning, KEYS, NOT_APPLICABLE, TUNING, UNSUPPORTED_KEYS,
+    BrokerConfig, BrokerConfigWarning, ConfigSource, KEYS, NOT_APPLICABLE, TUNING, UNSUPPORTED_KEYS,
 };
 use config::jvm_args::{self, LauncherArgs};
-use config::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
+use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
 
 use crate::broker::Broker;
 use crate::messaging::group_commit;
@@ -104,8 +104,8 @@ fn init_logging() {
 /// Loads the configuration: defaults < file < environment < flags.
 fn load(
     options: &BrokerArgs,
-    properties: &SystemProperties,
-) -> Result<(BrokerConfig, String, Vec<ConfigWarning>), config::broker::ConfigError> {
+    properties: &JvmSystemProperties,
+) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
     let mut config = BrokerConfig {
         store_path_root_dir: config::broker::default_store_path(properties.variable("HOME")),
         ..BrokerConfig::default()
@@ -168,7 +168,7 @@ fn with_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyh
 }
 
 /// Fails if the broker would need a system property that cannot take effect.
-fn check_properties(properties: &SystemProperties, config: &BrokerConfig) -> anyhow::Result<()> {
+fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> anyhow::Result<()> {
     ensure!(
         properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),
         "-D{NAMESRV_DOMAIN} is not supported: set namesrvAddr"
@@ -278,8 +278,8 @@ pub fn key_table() -> String {
     );
     for key in KEYS {
         let change = match key.change {
-            config::key::KeyMutability::Dynamic => "at once",
-            config::key::KeyMutability::AtStart => "after a restart",
+            config::key::ConfigKeyMutability::Dynamic => "at once",
+            config::key::ConfigKeyMutability::AtStart => "after a restart",
         };
         let default = match key.name {
             // These defaults depend on the machine.

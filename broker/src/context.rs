@@ -3,26 +3,26 @@
 use std::sync::{Arc, OnceLock};
 
 use broker_core::BrokerState;
-use broker_core::node::LifecyclePhase;
+use broker_core::node::BrokerLifecyclePhase;
 
 use crate::dledger::service::DLedgerHandle;
 use crate::ha;
 
 /// The running parts that requests may command or ask.
-pub(crate) struct AdminContext {
+pub(crate) struct BrokerServices {
     /// The state that all parts share.
     pub(crate) state: Arc<BrokerState>,
     /// The dledger group, if the broker is a member of one.
     pub(crate) group: OnceLock<DLedgerHandle>,
 }
 
-impl AdminContext {
+impl BrokerServices {
     /// Whether the broker serves clients; the error says why not.
     pub(crate) fn ready(&self) -> Result<(), String> {
         let broker = &self.state;
         match broker.node.phase() {
-            LifecyclePhase::Running => {}
-            LifecyclePhase::Starting => return Err("the store is being opened".to_owned()),
+            BrokerLifecyclePhase::Running => {}
+            BrokerLifecyclePhase::Starting => return Err("the store is being opened".to_owned()),
             _ => return Err("shutting down".to_owned()),
         }
         broker.store.writable().map_err(|e| e.to_string())?;

@@ -23,6 +23,6 @@ pub mod ha;
 mod master_services;
 pub mod registration;
 
-pub use broker::{Broker, StartError};
+pub use broker::{Broker, BrokerStartError};
 pub use broker_core::node::settings::BrokerSettings;
 pub use config::broker::BrokerConfig;

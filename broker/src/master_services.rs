@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::delay::schedule::ScheduleMessageService;
 use broker_core::delay::timers::TimerMessageService;
 
@@ -13,15 +13,15 @@ use crate::messaging::revive::PopReviveService;
 use crate::messaging::transaction_check::TransactionCheckService;
 
 /// One kind of this work. Its methods must not have names that the services have, too.
-trait MasterService: Send + Sync {
+trait MasterOnlyService: Send + Sync {
     /// Starts the work, if it is not running yet. Messages that are due go to the target.
-    fn activate(&self, target: DeliveryTarget) -> io::Result<()>;
+    fn activate(&self, target: DueMessageDestination) -> io::Result<()>;
     /// Stops the work and waits for its end.
     fn deactivate(&self);
 }
 
-impl MasterService for Arc<ScheduleMessageService> {
-    fn activate(&self, target: DeliveryTarget) -> io::Result<()> {
+impl MasterOnlyService for Arc<ScheduleMessageService> {
+    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
         ScheduleMessageService::start(self, target)
     }
 
@@ -30,8 +30,8 @@ impl MasterService for Arc<ScheduleMessageService> {
     }
 }
 
-impl MasterService for Arc<TimerMessageService> {
-    fn activate(&self, target: DeliveryTarget) -> io::Result<()> {
+impl MasterOnlyService for Arc<TimerMessageService> {
+    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
         self.deliver_to(target);
         Ok(())
     }
@@ -41,8 +41,8 @@ impl MasterService for Arc<TimerMessageService> {
     }
 }
 
-impl MasterService for Arc<TransactionCheckService> {
-    fn activate(&self, target: DeliveryTarget) -> io::Result<()> {
+impl MasterOnlyService for Arc<TransactionCheckService> {
+    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
         TransactionCheckService::start(self, target)
     }
 
@@ -51,8 +51,8 @@ impl MasterService for Arc<TransactionCheckService> {
     }
 }
 
-impl MasterService for Arc<PopReviveService> {
-    fn activate(&self, target: DeliveryTarget) -> io::Result<()> {
+impl MasterOnlyService for Arc<PopReviveService> {
+    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
         PopReviveService::start(self, &target)
     }
 
@@ -63,9 +63,9 @@ impl MasterService for Arc<PopReviveService> {
 
 /// All of this work.
 #[derive(Clone)]
-pub(crate) struct MasterServices(Arc<[Box<dyn MasterService>]>);
+pub(crate) struct MasterOnlyServices(Arc<[Box<dyn MasterOnlyService>]>);
 
-impl MasterServices {
+impl MasterOnlyServices {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self(Arc::new([
             Box::new(Arc::clone(&state.schedule)),
@@ -76,7 +76,7 @@ impl MasterServices {
     }
 
     /// Starts what is not running yet.
-    pub(crate) fn start(&self, target: &DeliveryTarget) -> io::Result<()> {
+    pub(crate) fn start(&self, target: &DueMessageDestination) -> io::Result<()> {
         self.0
             .iter()
             .try_for_each(|duty| duty.activate(target.clone()))

@@ -27,8 +27,10 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::registrar;
-use broker_core::node::registrar::{Registrar, RegistrarCommand, RegistrarReceiver};
-use broker_core::node::role::{MasterAddress, ReplicaRole, RoleState};
+use broker_core::node::registrar::{
+    NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrarReceiver,
+};
+use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig,
     TopicConfigSerializeWrapper, TopicRouteData,
@@ -72,7 +74,7 @@ const TOPIC_BYTES: usize = 160;
 /// smallest id of a group has changed. The broker registers at once; the response contains the new
 /// master, or none.
 fn on_min_broker_id_change(
-    registrar: &Registrar,
+    registrar: &NamesrvRegistrar,
     name: &str,
     request: &RemotingCommand,
 ) -> Option<RemotingCommand> {
@@ -85,9 +87,9 @@ fn on_min_broker_id_change(
     Some(RemotingCommand::response(response_code::SUCCESS))
 }
 
-/// Starts the thread. [`Registrar::stop`] ends it, and so does the end of the broker.
+/// Starts the thread. [`NamesrvRegistrar::stop`] ends it, and so does the end of the broker.
 pub fn start(
-    pending: RegistrarReceiver,
+    pending: NamesrvRegistrarReceiver,
     broker: &Arc<BrokerState>,
 ) -> std::io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -96,7 +98,7 @@ pub fn start(
     let client = broker.node.client();
     let (registrar, name) = (broker.node.registrar.clone(), broker.node.name().to_owned());
     client.set_handler(move |_, request| on_min_broker_id_change(&registrar, &name, &request));
-    let worker = RegistrationWorker {
+    let worker = NamesrvRegistrationWorker {
         broker: Arc::downgrade(broker),
         state: pending.state,
         servers: HashMap::new(),
@@ -113,7 +115,7 @@ pub fn start(
 }
 
 /// One address of a name server.
-struct NameServerState {
+struct NamesrvRegistrationTarget {
     /// The name as it is written in `namesrvAddr`.
     name: String,
     outage: LogThrottle,
@@ -137,7 +139,7 @@ struct NameServerState {
     master: Option<(Instant, MasterAddress)>,
 }
 
-impl NameServerState {
+impl NamesrvRegistrationTarget {
     fn new(name: String, now: Instant) -> Self {
         Self {
             name,
@@ -172,7 +174,7 @@ impl NameServerState {
 }
 
 /// Result of a registration with one name server.
-struct RegistrationOutcome {
+struct NamesrvRegistrationOutcome {
     address: SocketAddr,
     /// The number of the last topic change that it contained.
     told: u64,
@@ -234,13 +236,13 @@ impl MissingMasterTracker {
     }
 }
 
-struct RegistrationWorker {
+struct NamesrvRegistrationWorker {
     broker: Weak<BrokerState>,
-    state: Arc<registrar::RegistrationState>,
-    servers: HashMap<SocketAddr, NameServerState>,
+    state: Arc<registrar::NamesrvRegistrationState>,
+    servers: HashMap<SocketAddr, NamesrvRegistrationTarget>,
     resolver: HostResolver,
     client: RemotingClient,
-    calls: JoinSet<RegistrationOutcome>,
+    calls: JoinSet<NamesrvRegistrationOutcome>,
     /// The number of the last topic change that this thread knows.
     changes: u64,
     /// Entries of `namesrvAddr` that could not be resolved.
@@ -248,8 +250,8 @@ struct RegistrationWorker {
     masterless: MissingMasterTracker,
 }
 
-impl RegistrationWorker {
-    async fn run(mut self, mut commands: mpsc::UnboundedReceiver<RegistrarCommand>) {
+impl NamesrvRegistrationWorker {
+    async fn run(mut self, mut commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>) {
         let mut next_lookup = Instant::now();
         let mut next_heartbeat = Instant::now();
         let Some(mut roles) = self.broker.upgrade().map(|b| b.node.role.subscribe()) else {
@@ -303,20 +305,20 @@ impl RegistrationWorker {
             };
             match command {
                 None => return,
-                Some(RegistrarCommand::All) => self.all_due(),
-                Some(RegistrarCommand::Topics(topics, number)) => {
+                Some(NamesrvRegistrarCommand::All) => self.all_due(),
+                Some(NamesrvRegistrarCommand::Topics(topics, number)) => {
                     self.changes = number;
                     self.register_topics(&broker, &topics);
                     self.publish();
                 }
-                Some(RegistrarCommand::Spread(topic)) => {
+                Some(NamesrvRegistrarCommand::Spread(topic)) => {
                     if broker.node.config().auto_create_topic_on_all_masters {
                         let servers = self.servers.keys().copied().collect();
                         let client = self.client.clone();
                         tokio::spawn(propagate_topic(client, servers, broker, topic));
                     }
                 }
-                Some(RegistrarCommand::Stop(done)) => {
+                Some(NamesrvRegistrarCommand::Stop(done)) => {
                     self.await_calls(&broker).await;
                     self.unregister(&broker).await;
                     self.servers.clear();
@@ -389,7 +391,7 @@ impl RegistrationWorker {
         for (address, name) in addresses {
             self.servers.entry(address).or_insert_with(|| {
                 tracing::info!(%address, "name server found");
-                NameServerState::new(name, now)
+                NamesrvRegistrationTarget::new(name, now)
             });
         }
         let mut lost = None;
@@ -424,7 +426,7 @@ impl RegistrationWorker {
                 .for_each(|s| s.next = s.next.max(later));
             return;
         }
-        let due = |server: &NameServerState| !server.in_flight && server.next <= now;
+        let due = |server: &NamesrvRegistrationTarget| !server.in_flight && server.next <= now;
         if !self.servers.values().any(due) {
             return;
         }
@@ -534,10 +536,10 @@ impl RegistrationWorker {
         self.calls.spawn(call);
     }
 
-    fn note(&mut self, broker: &BrokerState, outcome: RegistrationOutcome) {
+    fn note(&mut self, broker: &BrokerState, outcome: NamesrvRegistrationOutcome) {
         let period = u64::try_from(broker.node.config().register_name_server_period).unwrap_or(0);
         let period = Duration::from_millis(period.clamp(*PERIOD_MS.start(), *PERIOD_MS.end()));
-        let RegistrationOutcome {
+        let NamesrvRegistrationOutcome {
             address,
             told,
             broker_id,
@@ -665,9 +667,9 @@ impl RegistrationWorker {
             .settings
             .dledger
             .as_ref()
-            .map(|group| RoleState {
+            .map(|group| ReplicaRoleState {
                 broker_id: i64::try_from(group.id).unwrap_or(i64::MAX),
-                ..RoleState::clone(&broker.node.role.current())
+                ..ReplicaRoleState::clone(&broker.node.role.current())
             });
         let as_itself = own.map(|role| {
             RegistrationRequest::new(broker, &role, RegistrationTopics::Some(&[]), self.changes)
@@ -732,7 +734,7 @@ impl RegistrationWorker {
 /// When this value changes, the broker registers again: its id, and the term of a master. A leader
 /// that was elected again may have lost its registration to another member in between, without
 /// noticing it.
-fn identity_of(role: &RoleState) -> (i64, u64) {
+fn identity_of(role: &ReplicaRoleState) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
         ReplicaRole::Slave | ReplicaRole::Undecided => (role.broker_id, 0),
@@ -802,7 +804,7 @@ struct RegistrationRequest {
 impl RegistrationRequest {
     fn new(
         broker: &BrokerState,
-        role: &RoleState,
+        role: &ReplicaRoleState,
         told: RegistrationTopics<'_>,
         changes: u64,
     ) -> Self {
@@ -908,7 +910,7 @@ impl RegistrationRequest {
             },
             ..Default::default()
         };
-        let bytes = json::to_vec(&body, json::QueueKeyStyle::Escaped);
+        let bytes = json::to_vec(&body, json::JsonQueueKeyStyle::Escaped);
         let crc = body_crc(&bytes);
         self.command
             .clone()
@@ -922,8 +924,8 @@ impl RegistrationRequest {
         address: SocketAddr,
         timeout: Duration,
         first: RegistrationFirstStep,
-    ) -> RegistrationOutcome {
-        RegistrationOutcome {
+    ) -> NamesrvRegistrationOutcome {
+        NamesrvRegistrationOutcome {
             address,
             told: self.changes,
             broker_id: self.broker_id,
@@ -1195,7 +1197,7 @@ mod tests {
 
     #[test]
     fn a_master_that_was_elected_again_registers_again_and_a_slave_does_not() {
-        let role = |role: ReplicaRole, broker_id: i64, term: u64| RoleState {
+        let role = |role: ReplicaRole, broker_id: i64, term: u64| ReplicaRoleState {
             role,
             broker_id,
             sync: true,

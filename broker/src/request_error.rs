@@ -1,7 +1,7 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
-use broker_core::metadata::committer::{CommitUnknown, MetadataCommitError};
-use protocol::{HeaderError, RemotingCommand, response_code};
+use broker_core::metadata::committer::{MetadataCommitError, MetadataCommitUnknown};
+use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::PutError;
 
 /// A request that is answered with an error code.
@@ -61,8 +61,8 @@ impl From<RequestError> for RemotingCommand {
     }
 }
 
-impl From<HeaderError> for RequestError {
-    fn from(error: HeaderError) -> Self {
+impl From<CustomHeaderError> for RequestError {
+    fn from(error: CustomHeaderError) -> Self {
         Self::system_error(error.to_string())
     }
 }
@@ -85,8 +85,8 @@ impl From<MetadataCommitError> for RequestError {
 
 /// The outcome of a change is unknown. The response code is the same as for a message whose outcome
 /// is unknown.
-impl From<CommitUnknown> for RequestError {
-    fn from(doubt: CommitUnknown) -> Self {
+impl From<MetadataCommitUnknown> for RequestError {
+    fn from(doubt: MetadataCommitUnknown) -> Self {
         Self::system_error(doubt.to_string())
     }
 }

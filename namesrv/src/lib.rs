@@ -15,4 +15,4 @@ mod server;
 mod state;
 
 pub use config::namesrv::NamesrvConfig;
-pub use server::{NameServer, StartError};
+pub use server::{NameServer, NamesrvStartError};

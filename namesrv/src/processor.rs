@@ -12,12 +12,12 @@ use protocol::body::{
     BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
     TopicList, TopicRouteData,
 };
-use protocol::command::ReplyKey;
+use protocol::command::DetachedReplyTarget;
 use protocol::constants::ORDER_TOPIC_CONFIG;
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::Connection;
-use remoting::server::{RemotingService, RequestView};
+use remoting::server::{RemotingRequestView, RemotingService};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -77,7 +77,7 @@ impl RemotingService for NamesrvRequestProcessor {
         &self,
         connection: &Arc<Connection>,
         local: &mut ConnectionState,
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let command = request.to_command();
@@ -537,7 +537,7 @@ impl NamesrvRequestProcessor {
             ));
         };
         let (state, connection) = (self.state.clone(), connection.clone());
-        let request = ReplyKey {
+        let request = DetachedReplyTarget {
             opaque: command.opaque,
             serialize_type: command.serialize_type,
             oneway: command.is_oneway(),

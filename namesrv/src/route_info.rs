@@ -138,7 +138,7 @@ pub struct MinBrokerIdChanged {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RouteOptions {
+pub struct RouteInfoManagerOptions {
     pub support_acting_master: bool,
     pub delete_topic_with_registration: bool,
 }
@@ -166,7 +166,7 @@ impl RouteInfoManager {
     pub fn register(
         &mut self,
         r: BrokerRegistration,
-        options: RouteOptions,
+        options: RouteInfoManagerOptions,
         now_ms: i64,
     ) -> Result<RegisterBrokerResult, RegistrationRejected> {
         let BrokerRegistration {
@@ -515,7 +515,7 @@ impl RouteInfoManager {
     pub fn pickup_topic_route_data(
         &self,
         topic: &str,
-        options: RouteOptions,
+        options: RouteInfoManagerOptions,
     ) -> Option<TopicRouteData> {
         let queues = self.topics.get(topic)?;
         let mut route = TopicRouteData {

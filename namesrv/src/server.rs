@@ -21,7 +21,7 @@ use crate::state::NamesrvState;
 
 /// Why the name server did not start, as one line for the user.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum NamesrvStartError {
     #[error("bindAddress: expected an IP address, found `{0}`")]
     BindAddress(String),
     #[error("cannot listen on {address} ({purpose}): {source}")]
@@ -39,7 +39,7 @@ pub enum StartError {
 pub struct NameServer {
     address: SocketAddr,
     status: Arc<NamesrvHealthCheck>,
-    http: Option<http::ProbeServer>,
+    http: Option<http::HealthProbeServer>,
     shutdown: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -67,11 +67,11 @@ impl HealthCheck for NamesrvHealthCheck {
 impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
-    pub async fn start(config: NamesrvConfig) -> Result<Self, StartError> {
+    pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
             .parse()
-            .map_err(|_| StartError::BindAddress(config.bind_address.clone()))?;
+            .map_err(|_| NamesrvStartError::BindAddress(config.bind_address.clone()))?;
         let address = SocketAddr::new(ip, config.listen_port);
         let file = (!config.tls_config_file.is_empty()).then(|| Path::new(&config.tls_config_file));
         let (settings, warnings) = tls::TlsSettings::read(file, &config.tls_options)?;
@@ -87,7 +87,7 @@ impl NameServer {
             ..ServerConfig::default()
         };
         let kv = KvConfigManager::load(&config.kv_config_path)?;
-        let listen_error = |source| StartError::Listen {
+        let listen_error = |source| NamesrvStartError::Listen {
             address,
             purpose: "listenPort",
             source,
@@ -98,7 +98,7 @@ impl NameServer {
             0 => None,
             port => {
                 let address = SocketAddr::new(ip, port);
-                let listen_error = |source| StartError::Listen {
+                let listen_error = |source| NamesrvStartError::Listen {
                     address,
                     purpose: "externalListenPort",
                     source,
@@ -118,7 +118,7 @@ impl NameServer {
             port => {
                 let address = SocketAddr::new(ip, port);
                 let started = http::serve(address, status.clone());
-                Some(started.map_err(|source| StartError::Listen {
+                Some(started.map_err(|source| NamesrvStartError::Listen {
                     address,
                     purpose: "httpPort",
                     source,
@@ -162,7 +162,7 @@ impl NameServer {
 
     /// Address of `/livez`, `/readyz` and `/metrics`; `None` if they are off.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http.as_ref().map(http::ProbeServer::address)
+        self.http.as_ref().map(http::HealthProbeServer::address)
     }
 
     /// The response of `/metrics`.

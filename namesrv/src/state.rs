@@ -19,7 +19,7 @@ use crate::kv_config::{self, KvConfigManager, write_atomically};
 use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
     BrokerRegistration, BrokerUnregistration, ConnectionId, MinBrokerIdChanged,
-    RegisterBrokerResult, RegistrationRejected, RouteInfoManager, RouteOptions,
+    RegisterBrokerResult, RegistrationRejected, RouteInfoManager, RouteInfoManagerOptions,
 };
 
 /// Time between the start and the first search for silent brokers, as in upstream's
@@ -79,8 +79,8 @@ impl NamesrvState {
         i64::try_from(self.uptime().as_millis()).unwrap_or(i64::MAX)
     }
 
-    pub(crate) fn options(&self, config: &NamesrvConfig) -> RouteOptions {
-        RouteOptions {
+    pub(crate) fn options(&self, config: &NamesrvConfig) -> RouteInfoManagerOptions {
+        RouteInfoManagerOptions {
             support_acting_master: config.support_acting_master,
             delete_topic_with_registration: config.delete_topic_with_broker_registration,
         }

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use namesrv::{NameServer, NamesrvConfig, StartError};
+use namesrv::{NameServer, NamesrvConfig, NamesrvStartError};
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig, TopicRouteData,
 };
@@ -533,7 +533,7 @@ async fn a_port_in_use_is_one_clear_line() {
     let f = TestNameServer::start(|_| {}).await;
     let mut second = config(f.directory.path());
     second.listen_port = f.server.address().port();
-    let Err(error @ StartError::Listen { .. }) = NameServer::start(second).await else {
+    let Err(error @ NamesrvStartError::Listen { .. }) = NameServer::start(second).await else {
         panic!("started twice")
     };
     assert!(

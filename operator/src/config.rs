@@ -8,7 +8,7 @@ use operator_core::validate::{OperatorDefaults, USER_ID};
 
 /// `operator run`
 #[derive(Args, Clone, Debug)]
-pub struct RunArgs {
+pub struct OperatorRunArgs {
     /// Images of brokers and name servers: `REPOSITORY/mqbroker:TAG`
     #[arg(
         long,
@@ -97,7 +97,7 @@ pub enum PullPolicyArg {
     Never,
 }
 
-impl RunArgs {
+impl OperatorRunArgs {
     /// The settings of a RocketCluster that names no image.
     pub fn defaults(&self) -> OperatorDefaults {
         OperatorDefaults {
@@ -140,10 +140,10 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        args: RunArgs,
+        args: OperatorRunArgs,
     }
 
-    fn parse(arguments: &[&str]) -> RunArgs {
+    fn parse(arguments: &[&str]) -> OperatorRunArgs {
         let all = ["operator"].iter().chain(arguments);
         TestCli::try_parse_from(all).unwrap().args
     }

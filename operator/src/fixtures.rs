@@ -14,13 +14,13 @@ use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use operator_core::build::config_hash;
-use operator_core::plan::scaling::MetadataCopy;
+use operator_core::plan::scaling::PlannedMetadataCopy;
 use operator_core::plan::{
-    MembershipChange, ObservedSlave, RaftMemberStatus, RaftPeerStatus, ReplicationStatus,
-    ServerReport,
+    ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
+    PlannedMembershipChange, ReplicationStatus,
 };
 use operator_core::validate::OperatorDefaults;
-use operator_executor::{ClusterAdmin, RequestError, is_master};
+use operator_executor::{AdminRequestError, ClusterAdmin, is_master};
 use remoting::RemotingClient;
 use serde_json::{Value, json};
 
@@ -595,19 +595,19 @@ impl FakeKubeState {
         if let Some(group) = self.elected.get(&set) {
             let id = format!("n{ordinal}");
             let active = self.active(&set);
-            let peers = group.members.iter().map(|(peer, votes)| RaftPeerStatus {
+            let peers = group.members.iter().map(|(peer, votes)| ObservedRaftPeer {
                 id: peer.clone(),
                 lag_bytes: lag_of(&format!("{set}-{}", peer.trim_start_matches('n'))),
                 voter: *votes,
                 active: active.contains(peer),
                 recovered: true,
             });
-            return ReplicationStatus::Member(RaftMemberStatus {
+            return ReplicationStatus::Member(ObservedRaftMember {
                 leads: group.leader.as_ref() == Some(&id),
                 id,
                 term: group.term,
                 peers: peers.collect(),
-                ..RaftMemberStatus::default()
+                ..ObservedRaftMember::default()
             });
         }
         const END: i64 = 1 << 40;
@@ -1049,8 +1049,8 @@ impl ClusterAdmin for FakeKube {
 
     async fn inspect(
         &self,
-        request: operator_executor::InspectRequest,
-    ) -> BTreeMap<String, ServerReport> {
+        request: operator_executor::InspectServersRequest,
+    ) -> BTreeMap<String, ObservedServerStatus> {
         let mut names = request.name_servers.iter().map(|target| &target.pod);
         let is_slow = |pod: &String| {
             self.state()
@@ -1082,7 +1082,7 @@ impl ClusterAdmin for FakeKube {
                 let told = state.store_report(&name, is_master(&replication));
                 Some((
                     name.clone(),
-                    ServerReport {
+                    ObservedServerStatus {
                         inventory: told.inventory.filter(|_| with_inventory),
                         unread: told.unread.filter(|_| {
                             let asked = unread.as_ref().map(|group| format!("demo-{group}"));
@@ -1094,7 +1094,7 @@ impl ClusterAdmin for FakeKube {
                         registered: registered && is_ready(pod),
                         values: state.values.get(&name).cloned().unwrap_or_default(),
                         replication,
-                        ..ServerReport::default()
+                        ..ObservedServerStatus::default()
                     },
                 ))
             })
@@ -1105,9 +1105,9 @@ impl ClusterAdmin for FakeKube {
         &self,
         broker: &str,
         changes: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         if let Some(said) = self.fails() {
-            return Err(RequestError::Refused(said));
+            return Err(AdminRequestError::Refused(said));
         }
         let mut state = self.state();
         let pod = state.pod_at(broker);
@@ -1119,27 +1119,27 @@ impl ClusterAdmin for FakeKube {
                 Ok(())
             }
         };
-        response.map_err(RequestError::Refused)
+        response.map_err(AdminRequestError::Refused)
     }
 
     async fn copy_metadata(
         &self,
         from: &str,
         to: &str,
-        tables: &MetadataCopy,
-    ) -> Result<(), RequestError> {
+        tables: &PlannedMetadataCopy,
+    ) -> Result<(), AdminRequestError> {
         if let Some(said) = self.fails() {
-            return Err(RequestError::Refused(said));
+            return Err(AdminRequestError::Refused(said));
         }
         let response = self.state().copy_metadata(from, to, tables);
-        response.map_err(RequestError::Refused)
+        response.map_err(AdminRequestError::Refused)
     }
 
     async fn set_order_topics(
         &self,
         name_servers: &[String],
         lists: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         assert!(!name_servers.is_empty());
         self.state().stores.order_topics.extend(lists.clone());
         Ok(())
@@ -1149,7 +1149,7 @@ impl ClusterAdmin for FakeKube {
         &self,
         name_server: &str,
         addresses: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         let mut state = self.state();
         let pod = state.pod_at(name_server);
         state.announced.insert(pod, addresses.clone());
@@ -1159,10 +1159,10 @@ impl ClusterAdmin for FakeKube {
     async fn change_members(
         &self,
         leader: &str,
-        change: &MembershipChange,
-    ) -> Result<(), RequestError> {
+        change: &PlannedMembershipChange,
+    ) -> Result<(), AdminRequestError> {
         if let Some(said) = self.fails() {
-            return Err(RequestError::Refused(said));
+            return Err(AdminRequestError::Refused(said));
         }
         let mut state = self.state();
         // A call to a broker counts like a write: the process may crash before or after it takes
@@ -1178,7 +1178,7 @@ impl ClusterAdmin for FakeKube {
         if crash.is_some() {
             response = Err("the process died".to_owned());
         }
-        response.map_err(RequestError::Refused)
+        response.map_err(AdminRequestError::Refused)
     }
 }
 
@@ -1192,7 +1192,11 @@ impl FakeKubeState {
         found.unwrap().0.2.clone()
     }
 
-    fn change_members(&mut self, leader: &str, change: &MembershipChange) -> Result<(), String> {
+    fn change_members(
+        &mut self,
+        leader: &str,
+        change: &PlannedMembershipChange,
+    ) -> Result<(), String> {
         let (set, ordinal) = split_pod_name(&self.pod_at(leader));
         let active = self.active(&set);
         let group = self.elected.get_mut(&set).unwrap();
@@ -1201,14 +1205,14 @@ impl FakeKubeState {
         }
         let learns = group.members.values().any(|votes| !votes);
         match change {
-            MembershipChange::Transfer { to } => {
+            PlannedMembershipChange::Transfer { to } => {
                 if !active.contains(to) {
                     return Err(format!("{to} has not caught up"));
                 }
                 group.leader = Some(to.clone());
                 group.term += 1;
             }
-            MembershipChange::Add { id, address } => {
+            PlannedMembershipChange::Add { id, address } => {
                 let pod = format!("{set}-{}", id.trim_start_matches('n'));
                 assert!(
                     address.starts_with(&format!("{pod}.{set}.{NAMESPACE}.svc:")),
@@ -1220,7 +1224,7 @@ impl FakeKubeState {
                 group.members.entry(id.clone()).or_insert(false);
                 self.behind.insert(pod, CATCH_UP_TICKS);
             }
-            MembershipChange::Remove { id } => {
+            PlannedMembershipChange::Remove { id } => {
                 if group.leader.as_ref() == Some(id) {
                     return Err("the leader cannot remove itself".to_owned());
                 }

@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// What a candidate does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaseAction {
+enum LeaderLeaseAction {
     /// Take the Lease: it is ours, or free, or has not changed for its duration.
     Take,
     /// Wait: another replica holds it.
@@ -36,15 +36,15 @@ enum LeaseAction {
 
 /// What a candidate has observed of the Lease.
 #[derive(Debug, Default)]
-struct LeaseObserver {
+struct LeaderLeaseObserver {
     seen: Option<(LeaseSpec, Instant)>,
 }
 
-impl LeaseObserver {
-    fn next(&mut self, spec: &LeaseSpec, me: &str, now: Instant) -> LeaseAction {
+impl LeaderLeaseObserver {
+    fn next(&mut self, spec: &LeaseSpec, me: &str, now: Instant) -> LeaderLeaseAction {
         let holder = spec.holder_identity.as_deref().unwrap_or_default();
         if holder == me || holder.is_empty() {
-            return LeaseAction::Take;
+            return LeaderLeaseAction::Take;
         }
         match &self.seen {
             Some((seen, since)) if seen == spec => {
@@ -53,14 +53,14 @@ impl LeaseObserver {
                     .and_then(|s| u64::try_from(s).ok());
                 let duration = seconds.map_or(DURATION, Duration::from_secs);
                 if now.duration_since(*since) >= duration {
-                    LeaseAction::Take
+                    LeaderLeaseAction::Take
                 } else {
-                    LeaseAction::Wait
+                    LeaderLeaseAction::Wait
                 }
             }
             _ => {
                 self.seen = Some((spec.clone(), now));
-                LeaseAction::Wait
+                LeaderLeaseAction::Wait
             }
         }
     }
@@ -71,7 +71,7 @@ pub struct LeaderElector {
     api: Api<Lease>,
     name: String,
     identity: String,
-    watch: LeaseObserver,
+    watch: LeaderLeaseObserver,
 }
 
 impl LeaderElector {
@@ -80,7 +80,7 @@ impl LeaderElector {
             api: Api::namespaced(client, namespace),
             name: name.to_owned(),
             identity: identity.to_owned(),
-            watch: LeaseObserver::default(),
+            watch: LeaderLeaseObserver::default(),
         }
     }
 
@@ -167,7 +167,7 @@ impl LeaderElector {
             return Ok(true);
         };
         let spec = lease.spec.take().unwrap_or_default();
-        if self.watch.next(&spec, &self.identity, Instant::now()) == LeaseAction::Wait {
+        if self.watch.next(&spec, &self.identity, Instant::now()) == LeaderLeaseAction::Wait {
             return Ok(false);
         }
         // The write contains the resource version that was read, so if two candidates write, only

@@ -1,7 +1,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use operator::config::RunArgs;
+use operator::config::OperatorRunArgs;
 
 /// The RocketCluster operator.
 #[derive(Parser)]
@@ -14,9 +14,9 @@ struct Args {
 #[derive(Subcommand)]
 enum Command {
     /// Runs the operator until it is told to stop
-    Run(Box<RunArgs>),
+    Run(Box<OperatorRunArgs>),
     /// Checks that an installed operator works
-    Check(Box<RunArgs>),
+    Check(Box<OperatorRunArgs>),
     /// Prints the custom resource definition
     Crd,
 }

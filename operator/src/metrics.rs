@@ -14,14 +14,14 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReasonLabels {
+struct ReasonMetricLabels {
     reason: String,
 }
 
 /// A condition of a RocketCluster. The names differ from the labels that Prometheus gives the
 /// operator's own pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ConditionLabels {
+struct ConditionMetricLabels {
     cluster_namespace: String,
     cluster: String,
     condition: &'static str,
@@ -34,12 +34,12 @@ const CONDITIONS: [&str; 4] = [READY, PROGRESSING, DEGRADED, UPDATE_PENDING];
 pub struct OperatorMetrics {
     registry: Mutex<Registry>,
     reconciles: Counter,
-    failures: Family<ReasonLabels, Counter>,
+    failures: Family<ReasonMetricLabels, Counter>,
     seconds: Histogram,
     restarts: Counter,
     pruned: Counter,
     leader: Gauge,
-    conditions: Family<ConditionLabels, Gauge>,
+    conditions: Family<ConditionMetricLabels, Gauge>,
 }
 
 /// Upper bounds of the histogram. A reconcile without changes takes milliseconds; one with a server
@@ -95,9 +95,9 @@ impl Default for OperatorMetrics {
     }
 }
 
-fn condition_labels(namespace: &str, name: &str) -> [(ConditionLabels, &'static str); 4] {
+fn condition_labels(namespace: &str, name: &str) -> [(ConditionMetricLabels, &'static str); 4] {
     CONDITIONS.map(|condition| {
-        let labels = ConditionLabels {
+        let labels = ConditionMetricLabels {
             cluster_namespace: namespace.to_owned(),
             cluster: name.to_owned(),
             condition,
@@ -115,7 +115,7 @@ impl OperatorMetrics {
     /// Counts a reconcile that stopped on an error.
     pub fn record_failure(&self, reason: &str) {
         self.failures
-            .get_or_create(&ReasonLabels {
+            .get_or_create(&ReasonMetricLabels {
                 reason: reason.to_owned(),
             })
             .inc();

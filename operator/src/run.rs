@@ -12,14 +12,14 @@ use operator_core::api::{
     RocketBackup, RocketCluster, RocketConsumerGroup, RocketTopic, RocketUser,
 };
 use operator_executor::metadata::RemotingMetadataAdmin;
-use operator_executor::{RemotingAdmin, backup_agent};
+use operator_executor::{RemotingClusterAdmin, backup_agent};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, fmt};
 
-use crate::config::{LogFormat, RunArgs};
+use crate::config::{LogFormat, OperatorRunArgs};
 use crate::controller::context::ReconcileContext;
 use crate::controller::{self, backups, topics};
 use crate::lease::{self, LeaderElector};
@@ -30,7 +30,7 @@ use crate::traces::TracerGuard;
 const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until it is told to stop.
-pub fn run(args: RunArgs) -> anyhow::Result<()> {
+pub fn run(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -58,7 +58,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<()> {
     runtime.block_on(serve(args))
 }
 
-async fn serve(args: RunArgs) -> anyhow::Result<()> {
+async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -91,7 +91,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     let context = ReconcileContext::new(
         client.clone(),
         args.defaults(),
-        Arc::new(RemotingAdmin::default()),
+        Arc::new(RemotingClusterAdmin::default()),
         metrics.clone(),
         Some(args.pod_name.clone()),
         args.namespaces(),
@@ -105,11 +105,11 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         tag = args.image_tag,
         "serving RocketClusters"
     );
-    let topics = Arc::new(topics::MetadataContext {
+    let topics = Arc::new(topics::MetadataReconcileContext {
         context: context.clone(),
         brokers: Arc::new(RemotingMetadataAdmin::default()),
     });
-    let backups = Arc::new(backups::BackupContext {
+    let backups = Arc::new(backups::BackupReconcileContext {
         context: context.clone(),
         agents: Arc::new(backup_agent::HttpBackupAgentClient),
     });
@@ -146,7 +146,7 @@ async fn trim_memory() {
 }
 
 /// Checks an installation: the definition is served, and a replica leads.
-pub fn check_installation(args: RunArgs) -> anyhow::Result<()> {
+pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
     runtime.block_on(async {
         let client = Client::try_default()
@@ -161,7 +161,7 @@ pub fn check_installation(args: RunArgs) -> anyhow::Result<()> {
 
 /// Detects two mistakes of an installation at the start; otherwise only watches would fail again
 /// and again.
-async fn check(client: &Client, args: &RunArgs) -> anyhow::Result<()> {
+async fn check(client: &Client, args: &OperatorRunArgs) -> anyhow::Result<()> {
     check_crd_served::<RocketCluster>(client, args).await?;
     check_crd_served::<RocketTopic>(client, args).await?;
     check_crd_served::<RocketConsumerGroup>(client, args).await?;
@@ -169,7 +169,7 @@ async fn check(client: &Client, args: &RunArgs) -> anyhow::Result<()> {
     check_crd_served::<RocketUser>(client, args).await
 }
 
-async fn check_crd_served<K>(client: &Client, args: &RunArgs) -> anyhow::Result<()>
+async fn check_crd_served<K>(client: &Client, args: &OperatorRunArgs) -> anyhow::Result<()>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + std::fmt::Debug,
 {

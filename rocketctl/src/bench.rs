@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bench::load::{self, LoadReport, Workload, WorkloadKind};
+use bench::load::{self, BenchLoadReport, BenchWorkload, BenchWorkloadKind};
 use bench::process;
 use clap::{Args, Subcommand};
 
@@ -75,7 +75,7 @@ const MAX_SECONDS: f64 = 3_600.0;
 const MAX_QUEUES: u32 = 65_535;
 
 impl CommonBenchArgs {
-    fn load(&self, kind: WorkloadKind, local_broker: Option<String>) -> Result<Workload> {
+    fn load(&self, kind: BenchWorkloadKind, local_broker: Option<String>) -> Result<BenchWorkload> {
         ensure!(
             (1..=MAX_CONNECTIONS).contains(&self.connections),
             "--connections: 1 to {MAX_CONNECTIONS}"
@@ -99,7 +99,7 @@ impl CommonBenchArgs {
         );
         let address = self.broker.clone().or(local_broker);
         let broker = resolve(address.as_deref().unwrap_or("127.0.0.1:10911"))?;
-        Ok(Workload {
+        Ok(BenchWorkload {
             kind,
             topic: self.topic.clone(),
             queues: self.queues,
@@ -118,7 +118,7 @@ impl CommonBenchArgs {
                 })
                 .into_iter()
                 .collect(),
-            ..Workload::sends(broker, self.connections, self.window)
+            ..BenchWorkload::sends(broker, self.connections, self.window)
         })
     }
 }
@@ -134,8 +134,10 @@ fn resolve(address: &str) -> Result<SocketAddr> {
 /// `local_broker` is a broker of the running local cluster, if there is one.
 pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Result<()> {
     let (common, kind) = match command {
-        BenchCommand::Send { common, body } => (common, WorkloadKind::Send { body_size: *body }),
-        BenchCommand::Pull { common, count } => (common, WorkloadKind::Pull { count: *count }),
+        BenchCommand::Send { common, body } => {
+            (common, BenchWorkloadKind::Send { body_size: *body })
+        }
+        BenchCommand::Pull { common, count } => (common, BenchWorkloadKind::Pull { count: *count }),
     };
     let report = load::run(&common.load(kind, local_broker)?)?;
     if common.output == "json" {
@@ -151,7 +153,7 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
     Ok(())
 }
 
-fn print_report(r: &LoadReport) {
+fn print_report(r: &BenchLoadReport) {
     println!(
         "{:>6} connections × {} in flight, {:.1} s: {} messages, {} failures",
         r.connections, r.window, r.seconds, r.messages, r.failures

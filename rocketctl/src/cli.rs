@@ -8,11 +8,13 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::backup::BackupCommand;
-use crate::client::{ClientIdentity, block_on, connect_as};
+use crate::client::{CliClientCredentials, block_on, connect_as};
 use crate::console::{self, ConsoleArgs};
 use crate::convert::ConvertArgs;
 use crate::global_args::GlobalArgs;
-use crate::local::commands::{self, DownArgs, LogsArgs, StatusArgs, UpArgs};
+use crate::local::commands::{
+    self, LocalClusterDownArgs, LocalClusterStatusArgs, LocalClusterUpArgs, LocalPodLogsArgs,
+};
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::servers::MulticallProgram;
 use crate::state::local_broker;
@@ -31,13 +33,13 @@ struct Cli {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Start the cluster of a RocketCluster file on this computer, or apply changes of the file
-    Up(UpArgs),
+    Up(LocalClusterUpArgs),
     /// Stop a local cluster and keep its data
-    Down(DownArgs),
+    Down(LocalClusterDownArgs),
     /// Show local clusters and their pods, or with -n the brokers of any cluster
-    Status(StatusArgs),
+    Status(LocalClusterStatusArgs),
     /// Show the logs of a local cluster
-    Logs(LogsArgs),
+    Logs(LocalPodLogsArgs),
     /// Print a completion script for a shell
     Completion {
         /// The shell that will load the script
@@ -196,7 +198,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
     // without an access key, to verify the operator's requests.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
-        connect_as(ClientIdentity {
+        connect_as(CliClientCredentials {
             local_first: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
         });
@@ -286,7 +288,7 @@ mod tests {
         let mut open = vec![
             Cli::command(),
             mqadmin::parser(),
-            kubernetes::PluginCli::command(),
+            kubernetes::KubectlPluginCli::command(),
         ];
         while let Some(command) = open.pop() {
             assert!(command.get_about().is_some(), "{command}");

@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use remoting::{ClientConfig, RemotingClient};
 
-use crate::state::{DataRoot, access_to};
+use crate::state::{LocalClustersRootDir, access_to};
 
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread()
@@ -17,19 +17,19 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// As whom this process connects to servers.
 #[derive(Clone, Default)]
-pub(crate) struct ClientIdentity {
+pub(crate) struct CliClientCredentials {
     /// What the user says.
     pub(crate) given: ClientConfig,
     /// The local clusters, whose users and certificates need not be given.
-    pub(crate) local: Option<DataRoot>,
+    pub(crate) local: Option<LocalClustersRootDir>,
     /// Those count even if others are given: the command manages these clusters.
     pub(crate) local_first: bool,
 }
 
-static IDENTITY: Mutex<Option<ClientIdentity>> = Mutex::new(None);
+static IDENTITY: Mutex<Option<CliClientCredentials>> = Mutex::new(None);
 
 /// Sets how [`client`] connects.
-pub(crate) fn connect_as(identity: ClientIdentity) {
+pub(crate) fn connect_as(identity: CliClientCredentials) {
     *IDENTITY.lock() = Some(identity);
 }
 

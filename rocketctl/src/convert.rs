@@ -116,7 +116,7 @@ fn number(value: &Value) -> i64 {
 
 /// What is known of the old brokers, whoever ran them.
 #[derive(Default)]
-struct SourceCluster<'a> {
+struct ClusterToConvert<'a> {
     name: String,
     groups: i64,
     slaves: i64,
@@ -128,7 +128,7 @@ struct SourceCluster<'a> {
     lost: Vec<String>,
 }
 
-impl SourceCluster<'_> {
+impl ClusterToConvert<'_> {
     /// The spec without what only one source has.
     fn spec(&mut self) -> Map<String, Value> {
         let mut config = Map::new();
@@ -277,13 +277,13 @@ fn convert_broker(
     objects: &[Value],
 ) -> ConvertedCluster {
     let (name, spec) = (name_of(broker), &broker["spec"]);
-    let mut old = SourceCluster {
+    let mut old = ClusterToConvert {
         name: name.to_owned(),
         groups: number(&spec["size"]).max(1),
         slaves: number(&spec["replicaPerGroup"]),
         elects: spec["clusterMode"] == "CONTROLLER",
         waits_for_slaves: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
-        ..SourceCluster::default()
+        ..ClusterToConvert::default()
     };
     old.files = files_of(&spec["volumes"], objects, &mut old.lost);
     let mut new = old.spec();
@@ -343,9 +343,9 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     };
     let brokers = runs("mqbroker");
     let first = *brokers.first()?;
-    let mut old = SourceCluster {
+    let mut old = ClusterToConvert {
         name: name_of(first).to_owned(),
-        ..SourceCluster::default()
+        ..ClusterToConvert::default()
     };
     for set in brokers {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);

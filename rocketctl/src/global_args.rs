@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use config::system_properties::SystemProperties;
+use config::system_properties::JvmSystemProperties;
 use remoting::{ClientConfig, TlsContext, tls};
 
-use crate::client::ClientIdentity;
-use crate::state::{DataRoot, local_name_servers};
+use crate::client::CliClientCredentials;
+use crate::state::{LocalClustersRootDir, local_name_servers};
 
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
@@ -75,8 +75,8 @@ impl GlobalArgs {
     }
 
     /// As whom this call connects to servers. Those of local clusters need no options.
-    pub(crate) fn identity(&self) -> anyhow::Result<ClientIdentity> {
-        Ok(ClientIdentity {
+    pub(crate) fn identity(&self) -> anyhow::Result<CliClientCredentials> {
+        Ok(CliClientCredentials {
             given: self.client()?,
             // Without a home directory there are no local clusters.
             local: self.data_root().ok(),
@@ -88,7 +88,7 @@ impl GlobalArgs {
     fn client(&self) -> anyhow::Result<ClientConfig> {
         // Upstream's `mqadmin` gets its settings for TLS from JAVA_OPT and JAVA_OPT_EXT. The JVM's
         // own variables in a user's shell are meant for other programs.
-        let (properties, _) = SystemProperties::from_environment(|name| {
+        let (properties, _) = JvmSystemProperties::from_environment(|name| {
             std::env::var(name)
                 .ok()
                 .filter(|_| name.starts_with("JAVA_OPT"))
@@ -129,8 +129,8 @@ impl GlobalArgs {
         })
     }
 
-    pub(crate) fn data_root(&self) -> anyhow::Result<DataRoot> {
-        DataRoot::new(self.data_dir.clone())
+    pub(crate) fn data_root(&self) -> anyhow::Result<LocalClustersRootDir> {
+        LocalClustersRootDir::new(self.data_dir.clone())
     }
 
     pub(crate) fn name_servers(&self) -> anyhow::Result<String> {

@@ -361,7 +361,7 @@ struct CliConsumer {
 }
 
 /// A message of a queue's task.
-enum PullEvent {
+enum CliConsumerEvent {
     Message(MessageQueue, Box<MessageExt>),
     /// All existing messages of the queue were read.
     End(MessageQueue),
@@ -440,7 +440,7 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
                 }
             }
             event = received.recv() => match event {
-                Some(PullEvent::Message(queue, message)) => {
+                Some(CliConsumerEvent::Message(queue, message)) => {
                     show(&message, args.output)?;
                     seen += 1;
                     if consumer.named
@@ -451,14 +451,14 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
                         return Ok(());
                     }
                 }
-                Some(PullEvent::End(queue)) => {
+                Some(CliConsumerEvent::End(queue)) => {
                     ended.insert(queue);
                     if ends && readers.keys().all(|q| ended.contains(q)) {
                         return Ok(());
                     }
                 }
-                Some(PullEvent::Failed(_, reason)) if is_forbidden(&reason) => return Err(forbidden(&args.topic, reason)),
-                Some(PullEvent::Failed(queue, reason)) => eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id),
+                Some(CliConsumerEvent::Failed(_, reason)) if is_forbidden(&reason) => return Err(forbidden(&args.topic, reason)),
+                Some(CliConsumerEvent::Failed(queue, reason)) => eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id),
                 None => return Ok(()),
             },
         }
@@ -674,7 +674,7 @@ async fn read(
     consumer: Arc<CliConsumer>,
     queue: MessageQueue,
     address: String,
-    events: mpsc::Sender<PullEvent>,
+    events: mpsc::Sender<CliConsumerEvent>,
 ) {
     let mut offset = None;
     loop {
@@ -688,7 +688,12 @@ async fn read(
                 .admin
                 .max_offset(&address, &queue.topic, queue.queue_id)
                 .await?;
-            if from >= max && events.send(PullEvent::End(queue.clone())).await.is_err() {
+            if from >= max
+                && events
+                    .send(CliConsumerEvent::End(queue.clone()))
+                    .await
+                    .is_err()
+            {
                 return Ok(None);
             }
             let (messages, next, _) = consumer.pull(&address, &queue, from).await?;
@@ -703,7 +708,7 @@ async fn read(
                 let wanted = consumer.tags.is_empty() || consumer.tags.contains(&tag);
                 if wanted
                     && events
-                        .send(PullEvent::Message(queue.clone(), Box::new(message)))
+                        .send(CliConsumerEvent::Message(queue.clone(), Box::new(message)))
                         .await
                         .is_err()
                 {
@@ -717,7 +722,7 @@ async fn read(
             Ok(None) => return,
             Err(e) => {
                 if events
-                    .send(PullEvent::Failed(queue.clone(), e))
+                    .send(CliConsumerEvent::Failed(queue.clone(), e))
                     .await
                     .is_err()
                 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use admin::send_to;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::api::{ReplicaRole, RocketBackup, RocketCluster};
+use operator_core::api::{BrokerStatusRole, RocketBackup, RocketCluster};
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use serde_json::{Value, json};
 
@@ -65,7 +65,9 @@ fn s3(space: &TestNamespace) -> Value {
 async fn master(space: &TestNamespace, cluster: &str) -> Result<String> {
     let status = space.get::<RocketCluster>(cluster).await?.status;
     let brokers = status.context("no status")?.brokers;
-    let master = brokers.iter().find(|b| b.role == Some(ReplicaRole::Master));
+    let master = brokers
+        .iter()
+        .find(|b| b.role == Some(BrokerStatusRole::Master));
     let pod = space.get::<Pod>(&master.context("no master")?.pod).await?;
     ensure!(is_ready(&pod), "the master is not ready");
     let ip = pod.status.and_then(|status| status.pod_ip);

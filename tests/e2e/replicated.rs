@@ -11,7 +11,7 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams};
-use operator_core::api::{ReplicaRole, RocketCluster};
+use operator_core::api::{BrokerStatusRole, RocketCluster};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
@@ -33,7 +33,7 @@ const GAP: u64 = 10_000;
 pub(crate) const POWER_GAP: u64 = 30_000;
 
 /// The role of each broker pod according to the status.
-fn roles(cluster: &RocketCluster) -> BTreeMap<String, ReplicaRole> {
+fn roles(cluster: &RocketCluster) -> BTreeMap<String, BrokerStatusRole> {
     cluster
         .status
         .iter()
@@ -42,7 +42,7 @@ fn roles(cluster: &RocketCluster) -> BTreeMap<String, ReplicaRole> {
         .collect()
 }
 
-fn with_role(cluster: &RocketCluster, role: ReplicaRole) -> BTreeSet<String> {
+fn with_role(cluster: &RocketCluster, role: BrokerStatusRole) -> BTreeSet<String> {
     roles(cluster)
         .into_iter()
         .filter(|(_, found)| *found == role)
@@ -102,7 +102,8 @@ async fn serve_and_roll(
         .unwrap_or_default();
     ensure!(told == format!("{brokers}/{brokers}"), "{told}");
     ensure!(
-        with_role(&ready, ReplicaRole::Master).len() == masters && roles(&ready).len() == brokers,
+        with_role(&ready, BrokerStatusRole::Master).len() == masters
+            && roles(&ready).len() == brokers,
         "{:?}",
         roles(&ready)
     );
@@ -116,7 +117,7 @@ async fn serve_and_roll(
         .await?;
     let before = space.pods("demo", "broker").await?;
     let begun = space.wait_ready("demo").await?;
-    let led = with_role(&begun, ReplicaRole::Master);
+    let led = with_role(&begun, BrokerStatusRole::Master);
     let tag = format!("{}-next", space.world.tag);
     space
         .patch("demo", &json!({"spec": {"image": {"tag": tag}}}))
@@ -219,7 +220,7 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
     unblock_pod_creation(&space, "demo-broker-0").await?;
     let back = space.wait_ready("demo").await?;
     ensure!(
-        with_role(&back, ReplicaRole::Master).len() == 2,
+        with_role(&back, BrokerStatusRole::Master).len() == 2,
         "{:?}",
         roles(&back)
     );
@@ -352,7 +353,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
                 );
                 let modes = outdated(&now);
                 ensure!(modes.is_empty(), "not as asked: {modes:?}");
-                let masters = with_role(&now, ReplicaRole::Master);
+                let masters = with_role(&now, BrokerStatusRole::Master);
                 ensure!(masters.len() == 2, "masters: {masters:?}");
                 Ok(())
             })
@@ -536,7 +537,7 @@ pub(crate) fn check_send_gap(limit: u64, report: &TrafficReport) -> Result<()> {
 
 /// The pod of the only leader.
 fn leader_of(cluster: &RocketCluster) -> Result<String> {
-    let mut leaders = with_role(cluster, ReplicaRole::Master).into_iter();
+    let mut leaders = with_role(cluster, BrokerStatusRole::Master).into_iter();
     match (leaders.next(), leaders.next()) {
         (Some(leader), None) => Ok(leader),
         (first, second) => bail!("{first:?} and {second:?} lead"),
@@ -603,7 +604,7 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     rows.push(("a member's pod evicted and kept away", flow.phase().await?));
 
     let group = wait_for_full_group(&space, 3).await?;
-    let follower = with_role(&group, ReplicaRole::Slave).pop_first();
+    let follower = with_role(&group, BrokerStatusRole::Slave).pop_first();
     lose_volume(&space, &follower.context("nobody follows")?).await?;
     let group = wait_for_full_group(&space, 3).await?;
     rows.push((
@@ -696,7 +697,7 @@ async fn evict(space: &TestNamespace, pod: &str) -> Result<()> {
 /// eviction, and the operator reports the numbers.
 async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
     let group = space.get::<RocketCluster>("demo").await?;
-    let mut followers = with_role(&group, ReplicaRole::Slave).into_iter();
+    let mut followers = with_role(&group, BrokerStatusRole::Slave).into_iter();
     let (Some(first), Some(second)) = (followers.next(), followers.next()) else {
         bail!("two should follow: {:?}", roles(&group));
     };

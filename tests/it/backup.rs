@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use admin::{publish_queues, send_to};
-use backup::{BackupRepository, BackupSource, restore};
+use backup::{BackupRepository, BackupSourceStore, restore};
 use config::broker::FlushDiskType;
 use harness::{TestCluster, broker_config, eventually, start_broker};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
@@ -66,7 +66,7 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
 
     let directory = tempfile::tempdir().unwrap();
     let to = BackupRepository::create(directory.path().join("saved").to_str().unwrap()).unwrap();
-    let mut source = BackupSource::new(root.clone(), None);
+    let mut source = BackupSourceStore::new(root.clone(), None);
     source.back_up(&to, now_ms()).await.unwrap();
     send(&rig, "broker-a", "d").await;
     let at = now_ms();

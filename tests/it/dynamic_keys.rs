@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use config::broker::KEYS;
-use config::key::KeyMutability;
+use config::key::ConfigKeyMutability;
 
 /// `defaultTopicQueueNums` → `default_topic_queue_nums`.
 fn field(key: &str) -> String {
@@ -40,7 +40,7 @@ fn no_dynamic_key_is_read_from_the_settings_of_the_start() {
     assert!(files.len() > 30);
     let dynamic: Vec<String> = KEYS
         .iter()
-        .filter(|key| key.change == KeyMutability::Dynamic)
+        .filter(|key| key.change == ConfigKeyMutability::Dynamic)
         .map(|key| field(key.name))
         .collect();
     assert!(dynamic.contains(&"max_message_size".to_owned()));

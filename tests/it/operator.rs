@@ -7,16 +7,18 @@ use broker::{Broker, BrokerSettings};
 use config::broker::{BrokerConfig, BrokerRole, ConfigSource};
 use harness::{TIMEOUT, TestCluster, broker_config};
 use namesrv::{NameServer, NamesrvConfig};
-use operator_core::plan::scaling::MetadataCopy;
-use operator_core::plan::{ReplicationStatus, ServerReport};
+use operator_core::plan::scaling::PlannedMetadataCopy;
+use operator_core::plan::{ObservedServerStatus, ReplicationStatus};
 use operator_core::security;
 use operator_core::topics::{
-    BrokerGroupMetadata, DesiredMetadata, MetadataChange, MetadataKind, MetadataResource as _, plan,
+    BrokerGroupMetadata, DesiredMetadata, MetadataCustomResource as _, MetadataResourceKind,
+    PlannedMetadataChange, plan,
 };
 use operator_core::validate::{OperatorDefaults, validate};
 use operator_executor::metadata::{MetadataAdmin, RemotingMetadataAdmin};
 use operator_executor::{
-    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, RemotingAdmin, ReplicationQuery,
+    BrokerToInspect, ClusterAdmin, InspectServersRequest, NameServerToInspect,
+    RemotingClusterAdmin, ReplicationQuery,
 };
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::{RemotingCommand, request_code};
@@ -35,7 +37,7 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
     let slave = Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap();
-    let target = |pod: &str, id: i64, address: String| BrokerTarget {
+    let target = |pod: &str, id: i64, address: String| BrokerToInspect {
         pod: pod.to_owned(),
         registered_address: Some(address.clone()),
         address,
@@ -45,8 +47,8 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
         agent: None,
         advertised_host: String::new(),
     };
-    let request = InspectRequest {
-        name_servers: vec![NameServerTarget {
+    let request = InspectServersRequest {
+        name_servers: vec![NameServerToInspect {
             pod: "namesrv".to_owned(),
             address: rig.name_server.address().to_string(),
         }],
@@ -54,10 +56,10 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
             target("master", 0, rig.broker_address()),
             target("slave", 1, slave.state.node.listen_address().to_string()),
         ],
-        ..InspectRequest::default()
+        ..InspectServersRequest::default()
     };
-    let wire = RemotingAdmin::default();
-    let follows = |reports: &BTreeMap<String, ServerReport>| {
+    let wire = RemotingClusterAdmin::default();
+    let follows = |reports: &BTreeMap<String, ObservedServerStatus>| {
         let (Some(master), Some(slave)) = (reports.get("master"), reports.get("slave")) else {
             return false;
         };
@@ -136,7 +138,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         .await
         .unwrap();
 
-    let target = |name: &str, address: &str| BrokerTarget {
+    let target = |name: &str, address: &str| BrokerToInspect {
         pod: name.to_owned(),
         address: address.to_owned(),
         broker_name: name.to_owned(),
@@ -146,8 +148,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         advertised_host: String::new(),
         registered_address: None,
     };
-    let request = InspectRequest {
-        name_servers: vec![NameServerTarget {
+    let request = InspectServersRequest {
+        name_servers: vec![NameServerToInspect {
             pod: "namesrv".to_owned(),
             address: rig.name_server.address().to_string(),
         }],
@@ -155,7 +157,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         inventory: true,
         unread: Some("broker-b".to_owned()),
     };
-    let wire = RemotingAdmin::default();
+    let wire = RemotingClusterAdmin::default();
     // A master that has just started first reads which messages are delayed and which transactions
     // are open.
     let told = tokio::time::timeout(TIMEOUT, async {
@@ -168,7 +170,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         }
     });
     let seen = told.await.unwrap();
-    let has = |seen: &BTreeMap<String, ServerReport>, broker: &str| {
+    let has = |seen: &BTreeMap<String, ObservedServerStatus>, broker: &str| {
         seen[broker].inventory.clone().unwrap()
     };
     let first = has(&seen, "broker-a");
@@ -182,10 +184,10 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert!(unread.groups.is_empty() && unread.topics.is_empty());
     assert!(seen["broker-a"].unread.is_none());
 
-    let tables = MetadataCopy {
+    let tables = PlannedMetadataCopy {
         topics: first.topics.keys().cloned().collect(),
         consumer_groups: first.consumer_groups.clone(),
-        ..MetadataCopy::default()
+        ..PlannedMetadataCopy::default()
     };
     // A group that is offline has read from the first broker.
     let read = admin.update_consumer_offset(&from, "billing", "orders", 0, 0);
@@ -246,11 +248,13 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     });
     let brokers = RemotingMetadataAdmin::default().with_client(&client);
     let names = ["billing".to_owned()].into();
-    let changes = async |user: &DesiredMetadata| -> Vec<MetadataChange> {
-        let table = brokers.table(&address, MetadataKind::User, &names).await;
+    let changes = async |user: &DesiredMetadata| -> Vec<PlannedMetadataChange> {
+        let table = brokers
+            .table(&address, MetadataResourceKind::User, &names)
+            .await;
         let group = BrokerGroupMetadata::new("broker-b", Ok(table.unwrap()));
         plan(
-            MetadataKind::User,
+            MetadataResourceKind::User,
             std::slice::from_ref(user),
             &[group],
             &[].into(),
@@ -286,8 +290,8 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     assert!(refused.contains("has no permission"), "{refused}");
 
     let to = rig.broker_address();
-    let wire = RemotingAdmin::default().with_client(&client);
-    wire.copy_metadata(&address, &to, &MetadataCopy::default())
+    let wire = RemotingClusterAdmin::default().with_client(&client);
+    wire.copy_metadata(&address, &to, &PlannedMetadataCopy::default())
         .await
         .unwrap();
     let copy = AdminClient::new(client, "")

@@ -14,7 +14,7 @@ use bytes::BytesMut;
 use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
 use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
-use store::{WatermarkWaiters, Watermarks};
+use store::{CommitLogWatermarks, WatermarkWaiters};
 use tokio::sync::Notify;
 
 use crate::node::metrics::BrokerMetrics;
@@ -35,7 +35,7 @@ const COMMIT_UNKNOWN_REMARK: &str =
 
 /// What must have happened to a message before its send is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AckLevel {
+pub enum SendAckLevel {
     /// The message is in the page cache and in its queue, so that a client that then reads finds
     /// it.
     Confirmed,
@@ -47,7 +47,7 @@ pub enum AckLevel {
     FlushedReplicated,
 }
 
-impl AckLevel {
+impl SendAckLevel {
     /// Levels that do not depend on slaves.
     const LOCAL: [Self; 2] = [Self::Confirmed, Self::Flushed];
     /// Levels that depend on slaves.
@@ -55,7 +55,7 @@ impl AckLevel {
 
     /// The position up to which this level is reached. `replicated` is the position up to which
     /// enough slaves have the log.
-    pub fn reached(self, marks: &Watermarks, replicated: u64) -> u64 {
+    pub fn reached(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
         let confirmed = marks
             .confirm
             .min(marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD));
@@ -70,7 +70,7 @@ impl AckLevel {
 
 /// The content of a response, besides its response code.
 #[derive(Debug, PartialEq, Eq)]
-pub enum AckPayload {
+pub enum SendAckPayload {
     /// The message id and queue offset of one message.
     Message,
     /// Like `Message`, for a batch. Contains the positions of all messages except the first.
@@ -84,25 +84,25 @@ pub enum AckPayload {
     /// The complete frame, for a request that is no send.
     Frame(Box<BytesMut>),
     /// Nothing is sent. A waiting task gets the code and the remark.
-    Told(Arc<AckNotifier>),
+    Told(Arc<SendAckNotifier>),
 }
 
 /// The outcome for a task that waits for the log.
 #[derive(Debug, Default)]
-pub struct AckNotifier {
+pub struct SendAckNotifier {
     outcome: OnceLock<(i32, Option<String>)>,
     told: Notify,
 }
 
-impl PartialEq for AckNotifier {
+impl PartialEq for SendAckNotifier {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
     }
 }
 
-impl Eq for AckNotifier {}
+impl Eq for SendAckNotifier {}
 
-impl AckNotifier {
+impl SendAckNotifier {
     fn tell(&self, code: i32, remark: Option<&str>) {
         let _ = self.outcome.set((code, remark.map(str::to_owned)));
         self.told.notify_one();
@@ -135,28 +135,28 @@ pub struct SendAck {
     /// Position of the (first) message in the log.
     pub phy_offset: u64,
     /// The content of the response.
-    pub said: AckPayload,
+    pub said: SendAckPayload,
     /// End of the last message in the log.
     pub end: u64,
     /// Bytes of the request, which count as in flight until the response is sent.
     pub bytes: usize,
     /// When the request was read.
     pub started: Instant,
-    /// The value of [`AckTable::epoch`] before the message was appended.
+    /// The value of [`PendingSendAckTable::epoch`] before the message was appended.
     pub era: u64,
 }
 
 /// The response to a send, and the level for which it must wait.
 #[derive(Debug)]
-pub struct PendingAck {
+pub struct PendingSendAck {
     /// The level for which it must wait.
-    pub level: AckLevel,
+    pub level: SendAckLevel,
     /// The response.
     pub answer: SendAck,
 }
 
 #[derive(Debug)]
-struct QueuedAck {
+struct QueuedSendAck {
     connection: Arc<Connection>,
     answer: SendAck,
 }
@@ -216,7 +216,7 @@ impl SendResponseEncoder {
         };
         let usual = code == response_code::SUCCESS
             && response.serialize_type == SerializeType::Json
-            && response.said == AckPayload::Message
+            && response.said == SendAckPayload::Message
             && remark.is_none();
         if usual {
             let SendAck {
@@ -231,26 +231,26 @@ impl SendResponseEncoder {
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
         match &response.said {
-            AckPayload::Frame(frame) if code == response_code::SUCCESS => {
+            SendAckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
             }
-            AckPayload::Told(told) => return told.tell(code, remark),
+            SendAckPayload::Told(told) => return told.tell(code, remark),
             _ => {}
         }
         ids.clear();
         self.push_id(ids, response.phy_offset);
         let (mut transaction_id, mut recall_handle) = (None, None);
         match &response.said {
-            AckPayload::Message => {}
-            AckPayload::Batch(more) => {
+            SendAckPayload::Message => {}
+            SendAckPayload::Batch(more) => {
                 for offset in more {
                     ids.push(',');
                     self.push_id(ids, *offset);
                 }
             }
-            AckPayload::HalfMessage(id) => transaction_id = Some(&**id),
-            AckPayload::Waiting(handle) => recall_handle = Some(&**handle),
-            AckPayload::Done | AckPayload::Frame(_) | AckPayload::Told(_) => {
+            SendAckPayload::HalfMessage(id) => transaction_id = Some(&**id),
+            SendAckPayload::Waiting(handle) => recall_handle = Some(&**handle),
+            SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Told(_) => {
                 let ended = RemotingCommand {
                     opaque: response.opaque,
                     serialize_type: response.serialize_type,
@@ -281,11 +281,11 @@ impl SendResponseEncoder {
 
 /// All waiting responses.
 #[derive(Debug)]
-pub struct AckTable {
-    confirmed: WatermarkWaiters<QueuedAck>,
-    flushed: WatermarkWaiters<QueuedAck>,
-    replicated: WatermarkWaiters<QueuedAck>,
-    flushed_replicated: WatermarkWaiters<QueuedAck>,
+pub struct PendingSendAckTable {
+    confirmed: WatermarkWaiters<QueuedSendAck>,
+    flushed: WatermarkWaiters<QueuedSendAck>,
+    replicated: WatermarkWaiters<QueuedSendAck>,
+    flushed_replicated: WatermarkWaiters<QueuedSendAck>,
     /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
     replicates: AtomicBool,
     bytes: AtomicI64,
@@ -294,7 +294,7 @@ pub struct AckTable {
     metrics: Arc<BrokerMetrics>,
 }
 
-impl AckTable {
+impl PendingSendAckTable {
     /// Creates an empty table.
     pub fn new(writer: SendResponseEncoder, metrics: Arc<BrokerMetrics>) -> Self {
         Self {
@@ -327,9 +327,9 @@ impl AckTable {
 
     /// Number of waiting responses.
     pub fn waiting(&self) -> usize {
-        AckLevel::LOCAL
+        SendAckLevel::LOCAL
             .into_iter()
-            .chain(AckLevel::REPLICATED)
+            .chain(SendAckLevel::REPLICATED)
             .map(|level| self.queue(level).len())
             .sum()
     }
@@ -338,16 +338,16 @@ impl AckTable {
     /// its end. Returns the response if that is already so.
     pub fn wait(
         &self,
-        level: AckLevel,
+        level: SendAckLevel,
         connection: &Arc<Connection>,
         answer: SendAck,
         reached: impl Fn() -> u64,
     ) -> Option<SendAck> {
-        if AckLevel::REPLICATED.contains(&level) {
+        if SendAckLevel::REPLICATED.contains(&level) {
             self.replicates.store(true, Ordering::SeqCst);
         }
         let (end, bytes, era) = (answer.end, answer.bytes, answer.era);
-        let waiting = QueuedAck {
+        let waiting = QueuedSendAck {
             connection: Arc::clone(connection),
             answer,
         };
@@ -368,24 +368,24 @@ impl AckTable {
     }
 
     /// Sends every response whose position is reached.
-    pub fn release(&self, marks: &Watermarks, replicated: u64) {
-        for level in AckLevel::LOCAL {
+    pub fn release(&self, marks: &CommitLogWatermarks, replicated: u64) {
+        for level in SendAckLevel::LOCAL {
             self.release_queue(level, level.reached(marks, replicated));
         }
         self.release_replicated(marks, replicated);
     }
 
     /// The same after a report of a slave: sends only responses that wait for slaves.
-    pub fn release_replicated(&self, marks: &Watermarks, replicated: u64) {
+    pub fn release_replicated(&self, marks: &CommitLogWatermarks, replicated: u64) {
         if !self.replicates.load(Ordering::SeqCst) {
             return;
         }
-        for level in AckLevel::REPLICATED {
+        for level in SendAckLevel::REPLICATED {
             self.release_queue(level, level.reached(marks, replicated));
         }
     }
 
-    fn release_queue(&self, level: AckLevel, reached: u64) {
+    fn release_queue(&self, level: SendAckLevel, reached: u64) {
         let done = self.queue(level).release(reached);
         if !done.is_empty() {
             self.give(done, None);
@@ -423,7 +423,10 @@ impl AckTable {
 
     /// Answers all waiting sends with this code.
     pub fn fail_all_with(&self, code: i32, remark: &str) {
-        for level in AckLevel::LOCAL.into_iter().chain(AckLevel::REPLICATED) {
+        for level in SendAckLevel::LOCAL
+            .into_iter()
+            .chain(SendAckLevel::REPLICATED)
+        {
             let done = self.take(level, |_| true);
             self.give(done, Some((code, remark)));
         }
@@ -435,7 +438,7 @@ impl AckTable {
         if !self.replicates.load(Ordering::SeqCst) {
             return;
         }
-        for level in AckLevel::REPLICATED {
+        for level in SendAckLevel::REPLICATED {
             let done = self.take(level, |w| {
                 w.answer.started <= before && w.answer.end > replicated
             });
@@ -449,7 +452,7 @@ impl AckTable {
     /// Answers the sends that still wait for slaves, because no more reports will arrive. Their
     /// messages are stored here, and maybe on a slave.
     pub fn give_up_replicated(&self) {
-        for level in AckLevel::REPLICATED {
+        for level in SendAckLevel::REPLICATED {
             let done = self.take(level, |_| true);
             self.give(
                 done,
@@ -462,8 +465,8 @@ impl AckTable {
     /// the disk is slow. They promise no flush.
     pub fn release_held(&self, confirm: u64, replicated: u64, before: Instant) {
         for (level, reached) in [
-            (AckLevel::Confirmed, confirm),
-            (AckLevel::Replicated, confirm.min(replicated)),
+            (SendAckLevel::Confirmed, confirm),
+            (SendAckLevel::Replicated, confirm.min(replicated)),
         ] {
             let done = self.take(level, |w| {
                 w.answer.started <= before && w.answer.end <= reached
@@ -474,7 +477,7 @@ impl AckTable {
 
     /// Answers FLUSH_DISK_TIMEOUT to sends that were read before this time.
     pub fn expire(&self, before: Instant) {
-        for level in [AckLevel::Flushed, AckLevel::FlushedReplicated] {
+        for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
             let done = self.take(level, |w| w.answer.started <= before);
             self.give(
                 done,
@@ -486,11 +489,15 @@ impl AckTable {
         }
     }
 
-    fn take(&self, level: AckLevel, is_done: impl Fn(&QueuedAck) -> bool) -> Vec<QueuedAck> {
+    fn take(
+        &self,
+        level: SendAckLevel,
+        is_done: impl Fn(&QueuedSendAck) -> bool,
+    ) -> Vec<QueuedSendAck> {
         self.queue(level).take(|_, waiting| is_done(waiting))
     }
 
-    fn give(&self, mut done: Vec<QueuedAck>, failure: Option<(i32, &str)>) {
+    fn give(&self, mut done: Vec<QueuedSendAck>, failure: Option<(i32, &str)>) {
         let bytes: usize = done.iter().map(|w| w.answer.bytes).sum();
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
         done.sort_by_key(|w| w.connection.id());
@@ -515,12 +522,12 @@ impl AckTable {
         }
     }
 
-    fn queue(&self, level: AckLevel) -> &WatermarkWaiters<QueuedAck> {
+    fn queue(&self, level: SendAckLevel) -> &WatermarkWaiters<QueuedSendAck> {
         match level {
-            AckLevel::Confirmed => &self.confirmed,
-            AckLevel::Flushed => &self.flushed,
-            AckLevel::Replicated => &self.replicated,
-            AckLevel::FlushedReplicated => &self.flushed_replicated,
+            SendAckLevel::Confirmed => &self.confirmed,
+            SendAckLevel::Flushed => &self.flushed,
+            SendAckLevel::Replicated => &self.replicated,
+            SendAckLevel::FlushedReplicated => &self.flushed_replicated,
         }
     }
 }
@@ -535,9 +542,9 @@ mod tests {
 
     use super::*;
 
-    fn table() -> AckTable {
+    fn table() -> PendingSendAckTable {
         let writer = SendResponseEncoder::new("10.0.0.1:10911".parse().unwrap(), "R", true);
-        AckTable::new(writer, Arc::default())
+        PendingSendAckTable::new(writer, Arc::default())
     }
 
     fn connection() -> Arc<Connection> {
@@ -555,7 +562,7 @@ mod tests {
             queue_id: 3,
             queue_offset: 7,
             phy_offset: end - 100,
-            said: AckPayload::Message,
+            said: SendAckPayload::Message,
             end,
             bytes: 100,
             started: Instant::now(),
@@ -563,8 +570,8 @@ mod tests {
         }
     }
 
-    fn marks(confirm: u64, flushed: u64) -> Watermarks {
-        Watermarks {
+    fn marks(confirm: u64, flushed: u64) -> CommitLogWatermarks {
+        CommitLogWatermarks {
             appended: 1_000,
             written: confirm,
             flushed,
@@ -592,10 +599,10 @@ mod tests {
         let (table, a) = (table(), connection());
         let end = UNFLUSHED_WHEN_HELD + 1_000;
         let slow = marks(end + 5_000, 0);
-        let reached = || AckLevel::Confirmed.reached(&slow, 0);
+        let reached = || SendAckLevel::Confirmed.reached(&slow, 0);
         assert!(
             table
-                .wait(AckLevel::Confirmed, &a, answer(1, end), reached)
+                .wait(SendAckLevel::Confirmed, &a, answer(1, end), reached)
                 .is_none()
         );
         table.release(&slow, 0);
@@ -605,12 +612,12 @@ mod tests {
 
         assert!(
             table
-                .wait(AckLevel::Confirmed, &a, answer(2, end), reached)
+                .wait(SendAckLevel::Confirmed, &a, answer(2, end), reached)
                 .is_none()
         );
         assert!(
             table
-                .wait(AckLevel::Confirmed, &a, answer(3, end + 9_000), reached)
+                .wait(SendAckLevel::Confirmed, &a, answer(3, end + 9_000), reached)
                 .is_none()
         );
         table.release_held(slow.confirm, 0, Instant::now());
@@ -624,13 +631,13 @@ mod tests {
         for (who, opaque, end) in [(&a, 1, 200), (&b, 2, 100), (&a, 3, 300)] {
             assert!(
                 table
-                    .wait(AckLevel::Confirmed, who, answer(opaque, end), || 0)
+                    .wait(SendAckLevel::Confirmed, who, answer(opaque, end), || 0)
                     .is_none()
             );
         }
         assert!(
             table
-                .wait(AckLevel::Flushed, &a, answer(4, 150), || 0)
+                .wait(SendAckLevel::Flushed, &a, answer(4, 150), || 0)
                 .is_none()
         );
         assert_eq!((table.waiting(), table.bytes_in_flight()), (4, 400));
@@ -646,7 +653,7 @@ mod tests {
     #[test]
     fn a_position_reached_meanwhile_is_not_waited_for() {
         let (table, a) = (table(), connection());
-        let back = table.wait(AckLevel::Confirmed, &a, answer(1, 200), || 200);
+        let back = table.wait(SendAckLevel::Confirmed, &a, answer(1, 200), || 200);
         assert_eq!(back.map(|a| a.opaque), Some(1));
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
     }
@@ -656,7 +663,7 @@ mod tests {
         let (table, a) = (table(), connection());
         assert!(
             table
-                .wait(AckLevel::Flushed, &a, answer(1, 200), || 0)
+                .wait(SendAckLevel::Flushed, &a, answer(1, 200), || 0)
                 .is_none()
         );
         table.expire(Instant::now() - Duration::from_secs(1));
@@ -665,7 +672,7 @@ mod tests {
         assert_eq!(sent(&a), [(1, response_code::FLUSH_DISK_TIMEOUT)]);
         assert!(
             table
-                .wait(AckLevel::Confirmed, &a, answer(2, 200), || 0)
+                .wait(SendAckLevel::Confirmed, &a, answer(2, 200), || 0)
                 .is_none()
         );
         table.fail_all("the disk failed");
@@ -678,7 +685,7 @@ mod tests {
         let table = table();
         let mut out = BytesMut::new();
         let batch = SendAck {
-            said: AckPayload::Batch(Box::new([0x1234])),
+            said: SendAckPayload::Batch(Box::new([0x1234])),
             ..answer(1, 100)
         };
         table
@@ -695,7 +702,7 @@ mod tests {
     #[test]
     fn answers_of_transactions_are_those_of_upstream() {
         let table = table();
-        let written = |said: AckPayload, code: i32| {
+        let written = |said: SendAckPayload, code: i32| {
             let mut out = BytesMut::new();
             let answer = SendAck {
                 said,
@@ -705,22 +712,28 @@ mod tests {
             table.writer().write(&mut out, &answer, code, None, ids);
             RemotingCommand::decode(&out[4..]).unwrap()
         };
-        let half = written(AckPayload::HalfMessage("U".into()), response_code::SUCCESS);
+        let half = written(
+            SendAckPayload::HalfMessage("U".into()),
+            response_code::SUCCESS,
+        );
         assert_eq!(half.ext("transactionId"), Some("U"));
         assert_eq!(half.ext("queueOffset"), Some("7"));
-        let ended = written(AckPayload::Done, response_code::SUCCESS);
+        let ended = written(SendAckPayload::Done, response_code::SUCCESS);
         assert_eq!(
             (ended.code, ended.opaque, ended.ext_fields.len()),
             (0, 1, 0)
         );
-        let late = written(AckPayload::Done, response_code::FLUSH_DISK_TIMEOUT);
+        let late = written(SendAckPayload::Done, response_code::FLUSH_DISK_TIMEOUT);
         assert_eq!(late.code, response_code::FLUSH_DISK_TIMEOUT);
     }
 
     #[test]
     fn a_replicated_answer_waits_for_slaves_and_with_sync_flush_for_the_disk_as_well() {
         let (table, a) = (table(), connection());
-        for (opaque, level) in [(1, AckLevel::Replicated), (2, AckLevel::FlushedReplicated)] {
+        for (opaque, level) in [
+            (1, SendAckLevel::Replicated),
+            (2, SendAckLevel::FlushedReplicated),
+        ] {
             assert!(table.wait(level, &a, answer(opaque, 200), || 0).is_none());
         }
         table.release(&marks(300, 0), 199);
@@ -732,7 +745,11 @@ mod tests {
 
         for (opaque, end) in [(3, 200), (4, 300)] {
             let answer = answer(opaque, end);
-            assert!(table.wait(AckLevel::Replicated, &a, answer, || 0).is_none());
+            assert!(
+                table
+                    .wait(SendAckLevel::Replicated, &a, answer, || 0)
+                    .is_none()
+            );
         }
         table.expire_replicated(Instant::now() - Duration::from_secs(1), 200);
         assert_eq!(sent(&a), []);

@@ -2,9 +2,9 @@
 //! functions without limit, the tests below a limited number of times.
 
 use crate::pop::handle::ReceiptHandle;
-use crate::pop::queue::QueueLeases;
+use crate::pop::queue::QueuePopLeases;
 use crate::pop::record;
-use crate::pop::record::LeaseRecordWriter;
+use crate::pop::record::PopLeaseRecordWriter;
 
 /// A text that is a receipt handle is written in the same form again.
 pub fn receipt_handle(bytes: &[u8]) {
@@ -19,8 +19,8 @@ pub fn receipt_handle(bytes: &[u8]) {
 /// What a record of leases contains can be carried out, and is written in the same form again.
 pub fn leases(bytes: &[u8]) {
     let (mut queue, mut writer, mut changes) = (
-        QueueLeases::default(),
-        LeaseRecordWriter::default(),
+        QueuePopLeases::default(),
+        PopLeaseRecordWriter::default(),
         Vec::new(),
     );
     let whole = record::read(bytes, |group, topic, id, change| {

@@ -9,10 +9,10 @@ use config::broker::BrokerConfig;
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
-use store::{MessageStore, Watermarks};
+use store::{CommitLogWatermarks, MessageStore};
 use tokio::sync::Semaphore;
 
-use crate::ack::{AckLevel, AckTable, SendResponseEncoder};
+use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::client::{ClientConnectionTable, ConsumerManager, ProducerManager, TopicRouteCache};
 use crate::cold_reads::ColdReadLimiter;
@@ -21,7 +21,7 @@ use crate::delay::schedule::ScheduleMessageService;
 use crate::delay::timers::TimerMessageService;
 use crate::filter::SqlExpressionCache;
 use crate::longpolling::PullRequestHoldService;
-use crate::metadata::committer::{CommitUnknown, MetadataCommitter, MetadataVersion};
+use crate::metadata::committer::{MetadataCommitPoint, MetadataCommitUnknown, MetadataCommitter};
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::subscription::SubscriptionGroupManager;
@@ -29,7 +29,7 @@ use crate::metadata::topic::TopicConfigManager;
 use crate::metadata::users::UserManager;
 use crate::node::role::ReplicaRole;
 use crate::node::store_config::store_config;
-use crate::node::{BrokerNode, LifecyclePhase};
+use crate::node::{BrokerLifecyclePhase, BrokerNode};
 use crate::pop::PopLeaseTable;
 use crate::replication::acting_state::ActingMasterState;
 use crate::replication::ha_client::HaClientState;
@@ -61,7 +61,7 @@ pub struct BrokerState {
     /// Connected clients.
     pub clients: ClientManagers,
     /// Sends whose responses wait for the log.
-    pub acks: AckTable,
+    pub acks: PendingSendAckTable,
     /// Pulls that wait for messages.
     pub held: PullRequestHoldService,
     /// How much consumers read from the old part of the log.
@@ -92,7 +92,7 @@ pub struct BrokerState {
     /// Threads and memory for requests that are not served on their connection's task.
     pub pools: RequestPools,
     /// Threads that block until the log is written.
-    written: LogWriteWaiters,
+    written: CommitLogWriteWaiters,
 }
 
 /// Topics, groups, offsets and users.
@@ -208,13 +208,13 @@ impl BlockingPool {
 }
 
 #[derive(Default)]
-struct LogWriteWaiters {
+struct CommitLogWriteWaiters {
     waiting: AtomicUsize,
     lock: Mutex<()>,
     moved: Condvar,
 }
 
-impl LogWriteWaiters {
+impl CommitLogWriteWaiters {
     fn wake(&self) {
         let _guard = self.lock.lock();
         self.moved.notify_all();
@@ -227,7 +227,7 @@ impl BrokerState {
         node: BrokerNode,
         store: Arc<MessageStore>,
         metadata: BrokerMetadata,
-        acks: AckTable,
+        acks: PendingSendAckTable,
         schedule: Arc<ScheduleMessageService>,
         timers: Arc<TimerMessageService>,
     ) -> Self {
@@ -252,19 +252,22 @@ impl BrokerState {
             acting: ActingMasterState::default(),
             masters,
             pools: RequestPools::new(),
-            written: LogWriteWaiters::default(),
+            written: CommitLogWriteWaiters::default(),
         }
     }
 
     /// Whether changes of topics and groups since then are durable, and the name servers know every
     /// topic.
-    pub fn is_metadata_published(&self, since: MetadataVersion) -> bool {
+    pub fn is_metadata_published(&self, since: MetadataCommitPoint) -> bool {
         self.node.registrar.is_up_to_date() && self.metadata.agreement.is_committed(since)
     }
 
     /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
     /// is short.
-    pub async fn wait_for_metadata(&self, since: MetadataVersion) -> Result<(), CommitUnknown> {
+    pub async fn wait_for_metadata(
+        &self,
+        since: MetadataCommitPoint,
+    ) -> Result<(), MetadataCommitUnknown> {
         let agreed = self.metadata.agreement.wait_committed(since).await;
         self.node.registrar.wait_up_to_date().await;
         agreed
@@ -320,7 +323,7 @@ impl BrokerState {
     /// Whether the broker accepts sends, or the code and the remark for the response. The store may
     /// still refuse them.
     pub fn accepts_sends(&self) -> Result<(), (i32, String)> {
-        if self.node.phase() != LifecyclePhase::Running {
+        if self.node.phase() != BrokerLifecyclePhase::Running {
             let host = self.node.settings.advertised;
             return Err((
                 response_code::NO_PERMISSION,
@@ -366,7 +369,7 @@ impl BrokerState {
     }
 
     /// The position up to which responses of this level can be sent.
-    pub fn reached(&self, level: AckLevel) -> u64 {
+    pub fn reached(&self, level: SendAckLevel) -> u64 {
         level.reached(
             &self.store.watermarks(),
             self.replicas.replicated_position(),
@@ -435,7 +438,7 @@ impl BrokerState {
 
     /// Called when a watermark has moved. Sends the responses that were waiting for it, on this
     /// thread or, with `elsewhere`, on another one.
-    pub fn watermark_moved(self: &Arc<Self>, marks: &Watermarks, elsewhere: bool) {
+    pub fn watermark_moved(self: &Arc<Self>, marks: &CommitLogWatermarks, elsewhere: bool) {
         if elsewhere {
             let state = Arc::clone(self);
             self.pools.blocking.runtime.spawn(async move {

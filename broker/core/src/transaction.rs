@@ -3,8 +3,8 @@
 //!
 //! A transaction starts with a half message in the half queue. Op messages in another queue say
 //! which half messages are finished. When a broker becomes master, it reads this table from the two
-//! queues ([`HalfTableLoader`]), and updates it from then on. The table quickly answers whether a
-//! half message is finished, and which ones are open.
+//! queues ([`HalfMessageTableLoader`]), and updates it from then on. The table quickly answers
+//! whether a half message is finished, and which ones are open.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -110,12 +110,12 @@ impl HalfStateBitmap {
 
 /// The table while it is being read from the queues.
 #[derive(Debug)]
-pub struct HalfTableLoader {
+pub struct HalfMessageTableLoader {
     begin: TransactionOffsets,
     fates: HalfStateBitmap,
 }
 
-impl HalfTableLoader {
+impl HalfMessageTableLoader {
     /// `begin` contains the committed offsets. All half messages below them are finished or given
     /// up. `end` is the end of the half queue.
     pub fn new(begin: TransactionOffsets, end: i64) -> Self {
@@ -144,7 +144,7 @@ impl HalfTableLoader {
 
 /// The offsets that identify a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HalfOffset {
+pub struct HalfMessageOffsets {
     /// Offset of this message in the half queue.
     pub own: i64,
     /// If this is a copy, the offset of the original message, otherwise its own.
@@ -153,7 +153,7 @@ pub struct HalfOffset {
 
 /// The result of [`HalfMessageTable::finish`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FinishHalfOutcome {
+pub enum FinishHalfMessageOutcome {
     /// The table is still being read.
     NotKnown,
     /// The half queue has no such message.
@@ -161,13 +161,13 @@ pub enum FinishHalfOutcome {
     /// The transaction was committed or rolled back before.
     Already,
     /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
-    Now(FinishHalfUndo),
+    Now(FinishHalfMessageUndo),
 }
 
 /// The states before the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FinishHalfUndo {
-    half: HalfOffset,
+pub struct FinishHalfMessageUndo {
+    half: HalfMessageOffsets,
     own: HalfMessageState,
     origin: HalfMessageState,
 }
@@ -255,7 +255,7 @@ impl HalfMessageTable {
 
     /// Sets a table that was read from the queues. Returns false if the table was cleared since
     /// `era`.
-    pub fn replace(&self, reading: HalfTableLoader, era: u64) -> bool {
+    pub fn replace(&self, reading: HalfMessageTableLoader, era: u64) -> bool {
         let mut table = self.table.lock();
         if table.era != era {
             return false;
@@ -319,32 +319,32 @@ impl HalfMessageTable {
     }
 
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several
-    /// threads do this at the same time, only one gets [`FinishHalfOutcome::Now`]. `end` is the end
-    /// of the half queue.
-    pub fn finish(&self, half: HalfOffset, end: i64) -> FinishHalfOutcome {
+    /// threads do this at the same time, only one gets [`FinishHalfMessageOutcome::Now`]. `end` is
+    /// the end of the half queue.
+    pub fn finish(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
         if !table.known {
-            return FinishHalfOutcome::NotKnown;
+            return FinishHalfMessageOutcome::NotKnown;
         }
         if half.own.max(half.origin) >= end {
-            return FinishHalfOutcome::NoSuchMessage;
+            return FinishHalfMessageOutcome::NoSuchMessage;
         }
         table.fates.end = table.fates.end.max(end);
-        let undo = FinishHalfUndo {
+        let undo = FinishHalfMessageUndo {
             half,
             own: table.fates.get(half.own),
             origin: table.fates.get(half.origin),
         };
         if undo.own == HalfMessageState::Finished || undo.origin == HalfMessageState::Finished {
-            return FinishHalfOutcome::Already;
+            return FinishHalfMessageOutcome::Already;
         }
         table.fates.set(half.own, HalfMessageState::Finished);
         table.fates.set(half.origin, HalfMessageState::Finished);
-        FinishHalfOutcome::Now(undo)
+        FinishHalfMessageOutcome::Now(undo)
     }
 
     /// Undoes [`Self::finish`], because the commit or rollback could not be stored.
-    pub fn undo_finish(&self, undo: FinishHalfUndo) {
+    pub fn undo_finish(&self, undo: FinishHalfMessageUndo) {
         let mut table = self.table.lock();
         table.restore_state(undo.half.own, undo.own);
         table.restore_state(undo.half.origin, undo.origin);
@@ -352,7 +352,7 @@ impl HalfMessageTable {
 
     /// Whether the transaction is committed or rolled back. This is also true for a copy if the
     /// producer has answered for an earlier copy.
-    pub fn is_finished(&self, half: HalfOffset) -> bool {
+    pub fn is_finished(&self, half: HalfMessageOffsets) -> bool {
         let table = self.table.lock();
         [half.own, half.origin]
             .iter()
@@ -361,7 +361,7 @@ impl HalfMessageTable {
 
     /// Marks an open half message as moved. Returns false if it is not open any more.
     /// `end` is the end of the half queue.
-    pub fn mark_moved(&self, half: HalfOffset, end: i64) -> bool {
+    pub fn mark_moved(&self, half: HalfMessageOffsets, end: i64) -> bool {
         let mut table = self.table.lock();
         table.fates.end = table.fates.end.max(end);
         let is_open = table.known && table.fates.get(half.own) == HalfMessageState::Open;
@@ -376,7 +376,7 @@ impl HalfMessageTable {
     }
 
     /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
-    pub fn reopen(&self, half: HalfOffset) {
+    pub fn reopen(&self, half: HalfMessageOffsets) {
         let mut table = self.table.lock();
         if table.fates.get(half.own) == HalfMessageState::Moved {
             table.restore_state(half.own, HalfMessageState::Open);
@@ -457,27 +457,27 @@ mod tests {
 
     const END: i64 = 2 * REMEMBERED;
 
-    fn half(own: i64) -> HalfOffset {
-        HalfOffset { own, origin: own }
+    fn half(own: i64) -> HalfMessageOffsets {
+        HalfMessageOffsets { own, origin: own }
     }
 
-    fn copy(own: i64, origin: i64) -> HalfOffset {
-        HalfOffset { own, origin }
+    fn copy(own: i64, origin: i64) -> HalfMessageOffsets {
+        HalfMessageOffsets { own, origin }
     }
 
     fn known(half: i64) -> HalfMessageTable {
         let table = HalfMessageTable::default();
         let era = table.invalidate();
         assert!(table.replace(
-            HalfTableLoader::new(TransactionOffsets { half, op: 0 }, END),
+            HalfMessageTableLoader::new(TransactionOffsets { half, op: 0 }, END),
             era
         ));
         table
     }
 
-    fn now(finish: FinishHalfOutcome) -> FinishHalfUndo {
+    fn now(finish: FinishHalfMessageOutcome) -> FinishHalfMessageUndo {
         match finish {
-            FinishHalfOutcome::Now(undo) => undo,
+            FinishHalfMessageOutcome::Now(undo) => undo,
             other => panic!("{other:?}"),
         }
     }
@@ -516,7 +516,10 @@ mod tests {
     fn a_second_commit_is_recognised_and_a_failed_one_is_taken_back() {
         let table = known(0);
         let undo = now(table.finish(half(0), END));
-        assert_eq!(table.finish(half(0), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(half(0), END),
+            FinishHalfMessageOutcome::Already
+        );
         assert_eq!(table.open(0, 2, 9), [1]);
         table.undo_finish(undo);
         assert_eq!(table.open(0, 2, 9), [0, 1]);
@@ -530,13 +533,19 @@ mod tests {
         // The master died with 10 as its committed offset. The slave has sent everything below 13.
         table.record_escaped(10..13);
         let era = table.invalidate();
-        let mut reading = HalfTableLoader::new(TransactionOffsets { half: 13, op: 0 }, END);
+        let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 13, op: 0 }, END);
         reading.op(11, HalfMessageState::Moved);
         reading.finish_escaped(table.escaped_range());
         assert!(table.replace(reading, era));
-        assert_eq!(table.finish(half(10), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(half(10), END),
+            FinishHalfMessageOutcome::Already
+        );
         now(table.finish(half(11), END));
-        assert_eq!(table.finish(half(12), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(half(12), END),
+            FinishHalfMessageOutcome::Already
+        );
         assert_eq!(table.open(0, 15, 9), [13, 14]);
     }
 
@@ -548,8 +557,14 @@ mod tests {
         assert_eq!(table.open(0, 3, 9), [2]);
         now(table.finish(half(0), END));
         assert!(table.is_finished(copy(2, 0)));
-        assert_eq!(table.finish(copy(2, 0), END), FinishHalfOutcome::Already);
-        assert_eq!(table.finish(copy(1, 0), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(copy(2, 0), END),
+            FinishHalfMessageOutcome::Already
+        );
+        assert_eq!(
+            table.finish(copy(1, 0), END),
+            FinishHalfMessageOutcome::Already
+        );
         // The copy must not be checked again.
         assert!(!table.mark_moved(copy(2, 0), END));
         assert_eq!(table.count(3), 0);
@@ -561,7 +576,10 @@ mod tests {
         assert!(table.mark_moved(half(0), END));
         assert!(table.open(0, 1, 9).is_empty());
         now(table.finish(half(0), END));
-        assert_eq!(table.finish(half(0), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(half(0), END),
+            FinishHalfMessageOutcome::Already
+        );
     }
 
     #[test]
@@ -575,16 +593,22 @@ mod tests {
             table.reopen(half(offset));
         }
         assert_eq!(table.open(0, 2, 9), [0]);
-        assert_eq!(table.finish(half(1), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(half(1), END),
+            FinishHalfMessageOutcome::Already
+        );
     }
 
     #[test]
     fn the_table_is_what_the_op_messages_say() {
         let table = HalfMessageTable::default();
-        assert_eq!(table.finish(half(3), END), FinishHalfOutcome::NotKnown);
+        assert_eq!(
+            table.finish(half(3), END),
+            FinishHalfMessageOutcome::NotKnown
+        );
         let late = table.invalidate();
         let era = table.invalidate();
-        let mut reading = HalfTableLoader::new(TransactionOffsets { half: 2, op: 1 }, END);
+        let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 2, op: 1 }, END);
         for (offset, fate) in [
             (1, HalfMessageState::Finished),
             (2, HalfMessageState::Moved),
@@ -594,13 +618,16 @@ mod tests {
             reading.op(offset, fate);
         }
         assert!(!table.replace(
-            HalfTableLoader::new(TransactionOffsets::default(), END),
+            HalfMessageTableLoader::new(TransactionOffsets::default(), END),
             late
         ));
         assert!(table.replace(reading, era));
         assert!(table.is_loaded());
         assert_eq!(table.open(0, 6, 9), [3, 5]);
-        assert_eq!(table.finish(half(1), END), FinishHalfOutcome::Already);
+        assert_eq!(
+            table.finish(half(1), END),
+            FinishHalfMessageOutcome::Already
+        );
         // This message is below the committed offset, and no op message that was read refers to it.
         now(table.finish(half(0), END));
     }
@@ -654,7 +681,7 @@ mod tests {
         for missing in [half(5), copy(4, 5)] {
             assert_eq!(
                 known(0).finish(missing, 5),
-                FinishHalfOutcome::NoSuchMessage
+                FinishHalfMessageOutcome::NoSuchMessage
             );
         }
     }

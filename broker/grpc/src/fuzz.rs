@@ -7,7 +7,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 use prost::Message;
 
 use crate::message::*;
-use crate::service::CallContext;
+use crate::service::GrpcCallContext;
 
 /// The first byte selects the method. The rest is the message, and also the value of the headers.
 pub fn request(bytes: &[u8]) {
@@ -19,7 +19,7 @@ pub fn request(bytes: &[u8]) {
         for name in ["x-mq-client-id", "authorization", "grpc-timeout"] {
             headers.insert(name, value.clone());
         }
-        let _ = CallContext::new(&headers, SocketAddr::from((Ipv4Addr::LOCALHOST, 1)));
+        let _ = GrpcCallContext::new(&headers, SocketAddr::from((Ipv4Addr::LOCALHOST, 1)));
     }
     match method % 12 {
         0 => message::<QueryRouteRequest>(bytes),

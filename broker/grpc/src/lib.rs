@@ -14,5 +14,5 @@ mod service;
 mod wire;
 
 pub use server::{GrpcServerLimits, serve};
-pub use service::{CallContext, MessagingService, RequestSignature};
-pub use wire::{GrpcError, RequestStream, TelemetryCommandStream};
+pub use service::{GrpcCallContext, GrpcRequestSignature, MessagingService};
+pub use wire::{GrpcError, GrpcRequestStream, TelemetryCommandStream};

@@ -20,8 +20,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::service::{CallContext, MessagingService};
-use crate::wire::{self, GrpcError, RequestStream, ResponseBody};
+use crate::service::{GrpcCallContext, MessagingService};
+use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
@@ -112,9 +112,9 @@ struct ShutdownSignal {
 /// Calls of one connection that have just begun. They run in the connection's own task: most of
 /// them wait only a moment, and a task for each would cost more than the call.
 #[derive(Clone, Default)]
-struct InlineCallExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+struct InlineGrpcCallExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineCallExecutor {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineGrpcCallExecutor {
     fn execute(&self, call: F) {
         self.0.lock().push(Box::pin(call));
     }
@@ -131,10 +131,12 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
         let service = Arc::clone(&service);
         async move {
             let response = handle_call(service, peer, limits, request).await;
-            Ok::<_, Infallible>(response.unwrap_or_else(|failure| ResponseBody::failed(&failure)))
+            Ok::<_, Infallible>(
+                response.unwrap_or_else(|failure| GrpcResponseBody::failed(&failure)),
+            )
         }
     });
-    let begun = InlineCallExecutor::default();
+    let begun = InlineGrpcCallExecutor::default();
     let mut builder = http2::Builder::new(begun.clone());
     builder
         .timer(TokioTimer::new())
@@ -177,18 +179,18 @@ async fn handle_call<S: MessagingService>(
     peer: SocketAddr,
     limits: GrpcServerLimits,
     request: hyper::Request<Incoming>,
-) -> Result<wire::GrpcResponse, GrpcError> {
+) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();
-    let messages = RequestStream::new(body, limits.request_bytes);
-    let from = CallContext::new(&head.headers, peer);
+    let messages = GrpcRequestStream::new(body, limits.request_bytes);
+    let from = GrpcCallContext::new(&head.headers, peer);
     let path = head.uri.path();
     /// One row for each method with one response.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match path.strip_prefix(SERVICE).unwrap_or_default() {
-                $($name => ResponseBody::from_messages([service.$method(from, messages.single().await?).await]),)*
-                "ReceiveMessage" => ResponseBody::from_messages(service.receive_message(from, messages.single().await?).await),
-                "Telemetry" => ResponseBody::commands(service.telemetry(from, messages).await?),
+                $($name => GrpcResponseBody::from_messages([service.$method(from, messages.single().await?).await]),)*
+                "ReceiveMessage" => GrpcResponseBody::from_messages(service.receive_message(from, messages.single().await?).await),
+                "Telemetry" => GrpcResponseBody::commands(service.telemetry(from, messages).await?),
                 _ => return Err(GrpcError::unimplemented(format!("{path} is not served"))),
             }
         };

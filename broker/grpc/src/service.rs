@@ -5,11 +5,11 @@ use std::time::Duration;
 use hyper::HeaderMap;
 
 use crate::message::*;
-use crate::wire::{GrpcError, RequestStream, TelemetryCommandStream};
+use crate::wire::{GrpcError, GrpcRequestStream, TelemetryCommandStream};
 
 /// Who sends a request.
 #[derive(Clone, Debug)]
-pub struct CallContext {
+pub struct GrpcCallContext {
     /// Identifies the client. It is the same in all its requests, on any connection; empty if the
     /// client has sent none.
     pub client_id: String,
@@ -20,12 +20,12 @@ pub struct CallContext {
     /// Its address.
     pub peer: SocketAddr,
     /// With which account it has signed the request, if it has.
-    pub signed: RequestSignature,
+    pub signed: GrpcRequestSignature,
     /// The time after which it no longer waits for a response.
     pub timeout: Option<Duration>,
 }
 
-impl CallContext {
+impl GrpcCallContext {
     pub(crate) fn new(headers: &HeaderMap, peer: SocketAddr) -> Self {
         let text = |name| {
             headers
@@ -39,7 +39,7 @@ impl CallContext {
             language: text("x-mq-language"),
             version: text("x-mq-client-version"),
             peer,
-            signed: RequestSignature::new(&text("authorization"), text("x-mq-date-time")),
+            signed: GrpcRequestSignature::new(&text("authorization"), text("x-mq-date-time")),
             timeout: parse_grpc_timeout(&text("grpc-timeout")),
         }
     }
@@ -48,7 +48,7 @@ impl CallContext {
 /// The signature of a request: HMAC-SHA1 with the secret of the account over the text of the header
 /// `x-mq-date-time`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RequestSignature {
+pub struct GrpcRequestSignature {
     /// The name of the account; empty if the request is not signed.
     pub access_key: String,
     /// What was signed.
@@ -57,7 +57,7 @@ pub struct RequestSignature {
     pub signature: Vec<u8>,
 }
 
-impl RequestSignature {
+impl GrpcRequestSignature {
     /// Parses `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region,
     /// SignedHeaders=x-mq-date-time, Signature=0A`.
     fn new(authorization: &str, text: String) -> Self {
@@ -111,20 +111,20 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
 /// What a broker does for clients. Errors are part of the responses.
 #[rustfmt::skip]
 pub trait MessagingService: Send + Sync + 'static {
-    fn query_route(&self, from: CallContext, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
-    fn query_assignment(&self, from: CallContext, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
-    fn heartbeat(&self, from: CallContext, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
-    fn notify_client_termination(&self, from: CallContext, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
-    fn send_message(&self, from: CallContext, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
-    fn receive_message(self: Arc<Self>, from: CallContext, request: ReceiveMessageRequest) -> impl Future<Output = Vec<ReceiveMessageResponse>> + Send;
-    fn ack_message(&self, from: CallContext, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
-    fn change_invisible_duration(&self, from: CallContext, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
-    fn forward_to_dead_letter_queue(&self, from: CallContext, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
-    fn end_transaction(&self, from: CallContext, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
-    fn recall_message(&self, from: CallContext, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
+    fn query_route(&self, from: GrpcCallContext, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
+    fn query_assignment(&self, from: GrpcCallContext, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
+    fn heartbeat(&self, from: GrpcCallContext, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
+    fn notify_client_termination(&self, from: GrpcCallContext, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
+    fn send_message(&self, from: GrpcCallContext, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
+    fn receive_message(self: Arc<Self>, from: GrpcCallContext, request: ReceiveMessageRequest) -> impl Future<Output = Vec<ReceiveMessageResponse>> + Send;
+    fn ack_message(&self, from: GrpcCallContext, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
+    fn change_invisible_duration(&self, from: GrpcCallContext, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
+    fn forward_to_dead_letter_queue(&self, from: GrpcCallContext, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
+    fn end_transaction(&self, from: GrpcCallContext, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
+    fn recall_message(&self, from: GrpcCallContext, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
     /// The stream over which a client reports its settings, and gets commands. The client waits for
     /// the response to its first settings before it does anything else.
-    fn telemetry(self: Arc<Self>, from: CallContext, reports: RequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
+    fn telemetry(self: Arc<Self>, from: GrpcCallContext, reports: GrpcRequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
 }
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
     fn the_account_and_the_signature_are_found() {
         let date = || "20261223T120000Z".to_owned();
         let text = "MQv2-HMAC-SHA1 Credential=key/region/service, SignedHeaders=x-mq-date-time, Signature=0aFF";
-        let signed = RequestSignature::new(text, date());
+        let signed = GrpcRequestSignature::new(text, date());
         assert_eq!(
             (&*signed.access_key, &*signed.signature),
             ("key", &[10, 255][..])
@@ -146,12 +146,12 @@ mod tests {
             "MQv2-HMAC-SHA1 Credential=, SignedHeaders=x-mq-date-time, Signature=abc",
             "Basic Signature=zz",
         ] {
-            let expected = RequestSignature {
+            let expected = GrpcRequestSignature {
                 text: date(),
-                ..RequestSignature::default()
+                ..GrpcRequestSignature::default()
             };
             assert_eq!(
-                RequestSignature::new(unsigned, date()),
+                GrpcRequestSignature::new(unsigned, date()),
                 expected,
                 "{unsigned}"
             );

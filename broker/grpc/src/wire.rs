@@ -72,7 +72,7 @@ impl GrpcError {
 }
 
 /// The messages of a request.
-pub struct RequestStream {
+pub struct GrpcRequestStream {
     body: Incoming,
     /// What has arrived and was not taken.
     buffer: BytesMut,
@@ -80,7 +80,7 @@ pub struct RequestStream {
     most: usize,
 }
 
-impl RequestStream {
+impl GrpcRequestStream {
     pub(crate) fn new(body: Incoming, most: usize) -> Self {
         Self {
             body,
@@ -154,17 +154,17 @@ fn put(message: &impl Message, out: &mut BytesMut) {
 }
 
 /// The body of a response.
-pub(crate) enum ResponseBody {
+pub(crate) enum GrpcResponseBody {
     /// Messages that are known, in parts.
     Known(Box<dyn Iterator<Item = Bytes> + Send>),
     Commands(TelemetryCommandStream),
     Ended,
 }
 
-pub(crate) type GrpcResponse = hyper::Response<ResponseBody>;
+pub(crate) type GrpcHttpResponse = hyper::Response<GrpcResponseBody>;
 
-impl ResponseBody {
-    pub(crate) fn from_messages<M, I>(messages: I) -> GrpcResponse
+impl GrpcResponseBody {
+    pub(crate) fn from_messages<M, I>(messages: I) -> GrpcHttpResponse
     where
         M: Message,
         I: IntoIterator<Item = M>,
@@ -183,25 +183,25 @@ impl ResponseBody {
         Self::Known(Box::new(parts)).response()
     }
 
-    pub(crate) fn commands(commands: TelemetryCommandStream) -> GrpcResponse {
+    pub(crate) fn commands(commands: TelemetryCommandStream) -> GrpcHttpResponse {
         Self::Commands(commands).response()
     }
 
-    pub(crate) fn failed(failure: &GrpcError) -> GrpcResponse {
+    pub(crate) fn failed(failure: &GrpcError) -> GrpcHttpResponse {
         let mut response = Self::Ended.response();
         failure.write(response.headers_mut());
         response
     }
 
-    fn response(self) -> GrpcResponse {
-        let mut response = GrpcResponse::new(self);
+    fn response(self) -> GrpcHttpResponse {
+        let mut response = GrpcHttpResponse::new(self);
         let kind = HeaderValue::from_static("application/grpc");
         response.headers_mut().insert(CONTENT_TYPE, kind);
         response
     }
 }
 
-impl Body for ResponseBody {
+impl Body for GrpcResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 

@@ -42,7 +42,7 @@ impl RaftEntryKind {
 
 /// Index, term and position of an entry. They are equal on all members, including the position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntryDescriptor {
+pub struct RaftEntryDescriptor {
     /// The Raft index. The first entry has index 1, and there are no gaps.
     pub index: u64,
     /// The term of the leader that wrote the entry. It is never lower than the term of the entry
@@ -56,7 +56,7 @@ pub struct EntryDescriptor {
     pub kind: RaftEntryKind,
 }
 
-impl EntryDescriptor {
+impl RaftEntryDescriptor {
     /// Where the frame ends. The next frame begins here, or at the beginning of the next segment.
     pub fn end(&self) -> u64 {
         self.position + u64::from(self.len)
@@ -81,7 +81,7 @@ pub struct RaftLogBase {
 /// Invariant: `base().index <= persisted() <= last_index()`.
 ///
 /// After an error, the member stops and reports it.
-pub trait EntryLog {
+pub trait RaftEntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment
     /// may only be deleted when an entry behind it is applied
     /// ([`compactable`](super::member::Member::compactable)).
@@ -95,18 +95,18 @@ pub trait EntryLog {
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log.
-    fn entry(&self, index: u64) -> Option<EntryDescriptor>;
+    fn entry(&self, index: u64) -> Option<RaftEntryDescriptor>;
 
     /// Appends the entry's whole frame to `out`, from the tail ring or from the file.
-    fn read(&self, entry: &EntryDescriptor, out: &mut Vec<u8>) -> io::Result<()>;
+    fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()>;
 
     /// The payload of the entry's frame, behind its header ([`RaftEntryKind::Change`]).
-    fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>>;
+    fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>>;
 
     /// Whether `frame`, which came from the network, is the frame that `entry` describes: length,
     /// index, term, position, kind and checksums match. The member checks this before it accepts
     /// the entry.
-    fn verify(&self, entry: &EntryDescriptor, frame: &[u8]) -> bool;
+    fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool;
 
     /// Whether the log has room for this many bytes of frames now. The member asks before it looks
     /// at the message that brings them. While the disk is full or too far behind, the message is
@@ -115,8 +115,8 @@ pub trait EntryLog {
 
     /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.position` is
     /// the beginning of the next segment, the rest of the current one is filled with a blank
-    /// record, as upstream does. [`EntryLog::has_room`] was true before.
-    fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()>;
+    /// record, as upstream does. [`RaftEntryLog::has_room`] was true before.
+    fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()>;
 
     /// Appends an entry of Raft's own at the end of the log, on the leader, while the gate is
     /// closed.
@@ -126,10 +126,10 @@ pub trait EntryLog {
         term: u64,
         kind: RaftEntryKind,
         payload: &[u8],
-    ) -> io::Result<EntryDescriptor>;
+    ) -> io::Result<RaftEntryDescriptor>;
 
     /// Makes a frame that the send path appended to the CommitLog the next entry of the log.
-    fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()>;
+    fn adopt(&mut self, entry: &RaftEntryDescriptor) -> io::Result<()>;
 
     /// Drops the entry at `index` and all entries behind it. **The cut is durable when the call
     /// returns**: after a power cut, old entries must not mix with new ones and pass for a log.
@@ -159,7 +159,7 @@ pub trait HardStateStore {
 /// does not forget it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum RecoveryState {
+pub enum RaftMemberRecoveryState {
     /// The member has every entry that it ever acknowledged.
     Recovered = 0,
     /// The member has its term and its vote, but it may lack the tail of its log: the machine went
@@ -183,7 +183,7 @@ pub struct Membership {
 
 /// One step of a membership change. Each step is an entry of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MembershipChange {
+pub enum RaftMembershipChange {
     /// Adds a member as a learner.
     AddLearner {
         /// The id of the member.
@@ -203,7 +203,7 @@ pub enum MembershipChange {
     },
 }
 
-impl MembershipChange {
+impl RaftMembershipChange {
     /// The id of the member that the change concerns.
     pub fn id(&self) -> u64 {
         match self {
@@ -226,7 +226,7 @@ impl MembershipChange {
 
     /// `None` for anything that [`Change::encode`] does not write.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut r = BigEndianReader(bytes);
+        let mut r = RaftFieldReader(bytes);
         let (op, id, address) = (r.u8()?, r.u64()?, r.text()?);
         if !r.0.is_empty() || id == 0 {
             return None;
@@ -257,18 +257,18 @@ impl Membership {
     }
 
     /// The configuration after this change.
-    pub fn after(&self, change: &MembershipChange) -> Self {
+    pub fn after(&self, change: &RaftMembershipChange) -> Self {
         let mut next = self.clone();
         let id = change.id();
         next.voters.retain(|&v| v != id);
         next.learners.retain(|&l| l != id);
         match change {
-            MembershipChange::AddLearner { address, .. } => {
+            RaftMembershipChange::AddLearner { address, .. } => {
                 next.learners.push(id);
                 next.addresses.insert(id, address.clone());
             }
-            MembershipChange::Promote { .. } => next.voters.push(id),
-            MembershipChange::Remove { .. } => {
+            RaftMembershipChange::Promote { .. } => next.voters.push(id),
+            RaftMembershipChange::Remove { .. } => {
                 next.addresses.remove(&id);
             }
         }
@@ -291,7 +291,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn take(r: &mut BigEndianReader<'_>) -> Option<Self> {
+    pub(super) fn take(r: &mut RaftFieldReader<'_>) -> Option<Self> {
         let mut conf = Self::default();
         for ids in [&mut conf.voters, &mut conf.learners] {
             for _ in 0..r.count()? {
@@ -324,7 +324,7 @@ pub struct HardState {
     /// An index that is committed and applied. `confs` holds every change up to it.
     pub commit: u64,
     /// Whether the member may vote and acknowledge.
-    pub standing: RecoveryState,
+    pub standing: RaftMemberRecoveryState,
     /// The number of this session. It grows with each start of the member, so that others can tell
     /// messages of an earlier session from those of this one.
     pub session: u64,
@@ -374,14 +374,14 @@ impl HardState {
         if crc32fast::hash(body).to_be_bytes() != crc {
             return None;
         }
-        let mut r = BigEndianReader(body);
+        let mut r = RaftFieldReader(body);
         if r.u32()? != STATE_MAGIC || r.u8()? != STATE_VERSION {
             return None;
         }
         let standing = match r.u8()? {
-            0 => RecoveryState::Recovered,
-            1 => RecoveryState::LostTail,
-            2 => RecoveryState::Empty,
+            0 => RaftMemberRecoveryState::Recovered,
+            1 => RaftMemberRecoveryState::LostTail,
+            2 => RaftMemberRecoveryState::Empty,
             _ => return None,
         };
         let (term, vote, commit, session) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
@@ -410,9 +410,9 @@ impl HardState {
 
 /// Reads big-endian fields from the front of a slice. Each call gives `None` when there are not
 /// enough bytes.
-pub(super) struct BigEndianReader<'a>(pub(super) &'a [u8]);
+pub(super) struct RaftFieldReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> BigEndianReader<'a> {
+impl<'a> RaftFieldReader<'a> {
     pub(super) fn bytes(&mut self, n: usize) -> Option<&'a [u8]> {
         let (head, rest) = self.0.split_at_checked(n)?;
         self.0 = rest;
@@ -456,7 +456,7 @@ mod tests {
 
     fn state() -> HardState {
         let conf = Membership::of_voters([(1, "a:1".into()), (2, "b:2".into()), (3, "c:3".into())]);
-        let next = conf.after(&MembershipChange::AddLearner {
+        let next = conf.after(&RaftMembershipChange::AddLearner {
             id: 4,
             address: "d:4".into(),
         });
@@ -464,7 +464,7 @@ mod tests {
             term: 7,
             vote: 2,
             commit: 99,
-            standing: RecoveryState::LostTail,
+            standing: RaftMemberRecoveryState::LostTail,
             session: 12,
             confs: vec![(0, conf), (40, next)],
         }
@@ -491,9 +491,9 @@ mod tests {
             .conf()
             .unwrap()
             .1
-            .after(&MembershipChange::Promote { id: 4 });
+            .after(&RaftMembershipChange::Promote { id: 4 });
         assert_eq!((promoted.voters.len(), promoted.learners.len()), (4, 0));
-        let removed = promoted.after(&MembershipChange::Remove { id: 1 });
+        let removed = promoted.after(&RaftMembershipChange::Remove { id: 1 });
         assert_eq!(removed.voters, [2, 3, 4]);
         assert!(!removed.addresses.contains_key(&1));
     }
@@ -501,20 +501,26 @@ mod tests {
     #[test]
     fn changes_survive_their_entry_and_nothing_else_is_one() {
         for change in [
-            MembershipChange::AddLearner {
+            RaftMembershipChange::AddLearner {
                 id: 4,
                 address: "d:4".into(),
             },
-            MembershipChange::Promote { id: 4 },
-            MembershipChange::Remove { id: 1 },
+            RaftMembershipChange::Promote { id: 4 },
+            RaftMembershipChange::Remove { id: 1 },
         ] {
             let bytes = change.encode();
-            assert_eq!(MembershipChange::decode(&bytes), Some(change));
-            assert_eq!(MembershipChange::decode(&bytes[..bytes.len() - 1]), None);
-            assert_eq!(MembershipChange::decode(&[&bytes[..], &[0]].concat()), None);
+            assert_eq!(RaftMembershipChange::decode(&bytes), Some(change));
+            assert_eq!(
+                RaftMembershipChange::decode(&bytes[..bytes.len() - 1]),
+                None
+            );
+            assert_eq!(
+                RaftMembershipChange::decode(&[&bytes[..], &[0]].concat()),
+                None
+            );
         }
         assert_eq!(
-            MembershipChange::decode(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]),
+            RaftMembershipChange::decode(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]),
             None
         );
     }

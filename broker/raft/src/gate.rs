@@ -3,11 +3,11 @@
 
 use parking_lot::Mutex;
 
-use super::entry::{EntryDescriptor, RaftEntryKind};
+use super::entry::{RaftEntryDescriptor, RaftEntryKind};
 
 /// Why a frame gets no index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GateClosed {
+pub enum RaftProposalRejection {
     /// This member does not lead, or it does not take frames yet.
     NotLeader,
     /// The gate is closed for a moment, while the membership changes or the leadership is
@@ -19,7 +19,7 @@ pub enum GateClosed {
 
 /// Term and index that a frame got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntryStamp {
+pub struct RaftEntryStamp {
     /// The leader's term.
     pub term: u64,
     /// The entry's index.
@@ -32,31 +32,31 @@ pub struct EntryStamp {
 /// Gives indices to frames in the order in which they lie in the log, and hands them to the group's
 /// thread.
 ///
-/// [`ProposalGate::stamp`] is called under the store's append lock, so frames get indices in the
-/// order of their positions. The group's thread never waits for the append lock while it holds the
-/// lock of the gate.
+/// [`RaftProposalGate::stamp`] is called under the store's append lock, so frames get indices in
+/// the order of their positions. The group's thread never waits for the append lock while it holds
+/// the lock of the gate.
 #[derive(Debug)]
-pub struct ProposalGate {
-    state: Mutex<ProposalGateState>,
+pub struct RaftProposalGate {
+    state: Mutex<RaftProposalGateState>,
     max_uncommitted: u64,
 }
 
 #[derive(Debug)]
-struct ProposalGateState {
-    closed: Option<GateClosed>,
+struct RaftProposalGateState {
+    closed: Option<RaftProposalRejection>,
     term: u64,
     next: u64,
     committed: u64,
-    frames: Vec<EntryDescriptor>,
+    frames: Vec<RaftEntryDescriptor>,
 }
 
-impl ProposalGate {
+impl RaftProposalGate {
     /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed;
     /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
-            state: Mutex::new(ProposalGateState {
-                closed: Some(GateClosed::NotLeader),
+            state: Mutex::new(RaftProposalGateState {
+                closed: Some(RaftProposalRejection::NotLeader),
                 term: 0,
                 next: 0,
                 committed: 0,
@@ -74,12 +74,12 @@ impl ProposalGate {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<EntryStamp, GateClosed> {
+    ) -> Result<RaftEntryStamp, RaftProposalRejection> {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// As [`ProposalGate::stamp`], for a log that counts its entries itself: it succeeds only if
-    /// the frame gets this index in this term.
+    /// As [`RaftProposalGate::stamp`], for a log that counts its entries itself: it succeeds only
+    /// if the frame gets this index in this term.
     pub fn stamp_as(
         &self,
         term: u64,
@@ -87,7 +87,7 @@ impl ProposalGate {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<EntryStamp, GateClosed> {
+    ) -> Result<RaftEntryStamp, RaftProposalRejection> {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
@@ -97,33 +97,33 @@ impl ProposalGate {
         kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<EntryStamp, GateClosed> {
+    ) -> Result<RaftEntryStamp, RaftProposalRejection> {
         let mut state = self.state.lock();
         if let Some(why) = state.closed {
             return Err(why);
         }
         if !fits(state.term, state.next) {
-            return Err(GateClosed::NotLeader);
+            return Err(RaftProposalRejection::NotLeader);
         }
         if position.saturating_sub(state.committed) > self.max_uncommitted {
-            return Err(GateClosed::Full);
+            return Err(RaftProposalRejection::Full);
         }
         let (term, index) = (state.term, state.next);
         state.next += 1;
         let wake = state.frames.is_empty();
-        state.frames.push(EntryDescriptor {
+        state.frames.push(RaftEntryDescriptor {
             index,
             term,
             position,
             len,
             kind,
         });
-        Ok(EntryStamp { term, index, wake })
+        Ok(RaftEntryStamp { term, index, wake })
     }
 
     /// Whether a frame would get an index now. A sender is refused early with it, outside the
     /// append lock.
-    pub fn check(&self) -> Result<(), GateClosed> {
+    pub fn check(&self) -> Result<(), RaftProposalRejection> {
         self.state.lock().closed.map_or(Ok(()), Err)
     }
 
@@ -145,13 +145,13 @@ impl ProposalGate {
     }
 
     /// Closes the gate: no frame gets an index any more. Frames that have one can still be taken.
-    pub fn close(&self, why: GateClosed) {
+    pub fn close(&self, why: RaftProposalRejection) {
         self.state.lock().closed = Some(why);
     }
 
     /// Takes the frames that got an index, in order. `into` must be empty; the gate keeps its
     /// memory for later frames.
-    pub fn take(&self, into: &mut Vec<EntryDescriptor>) {
+    pub fn take(&self, into: &mut Vec<RaftEntryDescriptor>) {
         debug_assert!(into.is_empty());
         std::mem::swap(&mut self.state.lock().frames, into);
     }
@@ -168,19 +168,19 @@ mod tests {
 
     #[test]
     fn frames_get_indices_in_order_while_it_is_open() {
-        let gate = ProposalGate::new(1000);
+        let gate = RaftProposalGate::new(1000);
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 0, 10),
-            Err(GateClosed::NotLeader)
+            Err(RaftProposalRejection::NotLeader)
         );
         gate.open(3, 8);
         let first = gate.stamp(RaftEntryKind::Records, 48, 100).unwrap();
         assert_eq!((first.term, first.index, first.wake), (3, 8, true));
         assert!(!gate.stamp(RaftEntryKind::Records, 148, 100).unwrap().wake);
-        gate.close(GateClosed::Paused);
+        gate.close(RaftProposalRejection::Paused);
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 248, 100),
-            Err(GateClosed::Paused)
+            Err(RaftProposalRejection::Paused)
         );
         let mut frames = Vec::new();
         gate.take(&mut frames);
@@ -190,12 +190,12 @@ mod tests {
 
     #[test]
     fn what_waits_to_be_committed_is_bounded() {
-        let gate = ProposalGate::new(1000);
+        let gate = RaftProposalGate::new(1000);
         gate.open(1, 2);
         assert!(gate.stamp(RaftEntryKind::Records, 1000, 500).is_ok());
         assert_eq!(
             gate.stamp(RaftEntryKind::Records, 1500, 1),
-            Err(GateClosed::Full)
+            Err(RaftProposalRejection::Full)
         );
         gate.committed(1000);
         assert!(gate.stamp(RaftEntryKind::Records, 1500, 1).is_ok());

@@ -2,14 +2,14 @@
 //! Raft log.
 //!
 //! A Raft entry is one frame of the CommitLog: a 48-byte header, followed by the entry's content.
-//! The library (`raft`) sees only a short description of each frame ([`entry::EntryDescriptor`]:
-//! index, term, size). The frames themselves stay in the log, and are sent after the messages that
-//! contain their descriptions.
+//! The library (`raft`) sees only a short description of each frame
+//! ([`entry::RaftEntryDescriptor`]: index, term, size). The frames themselves stay in the log, and
+//! are sent after the messages that contain their descriptions.
 //!
 //! [`member::RaftMember`] contains all decisions. It has no clock, socket, thread or file of its
-//! own. It uses the traits [`entry::EntryLog`] and [`entry::HardStateStore`], which the broker
+//! own. It uses the traits [`entry::RaftEntryLog`] and [`entry::HardStateStore`], which the broker
 //! implements with its store, and tests with a simulated disk. The functions that append messages
-//! use only [`gate::ProposalGate`].
+//! use only [`gate::RaftProposalGate`].
 //!
 //! Bytes from the network or the disk are never decoded by the library's own decoders. [`message`]
 //! and [`entry`] have their own ones, with limits.

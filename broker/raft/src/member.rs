@@ -8,11 +8,11 @@ use raft::eraftpb::Message;
 use raft::{RawNode, StateRole};
 
 use crate::entry::{
-    EntryDescriptor, EntryLog, HardState, HardStateStore, Membership, MembershipChange,
-    RaftEntryKind, RecoveryState,
+    HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    RaftMemberRecoveryState, RaftMembershipChange,
 };
-use crate::gate::{GateClosed, ProposalGate};
-use crate::message::{PeerMessage, PeerMessageType};
+use crate::gate::{RaftProposalGate, RaftProposalRejection};
+use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 use crate::storage::RaftStorage;
 
 mod eligibility;
@@ -24,7 +24,7 @@ mod transfer;
 mod votes;
 
 pub use eligibility::{LeaderIneligibility, STALL_TICKS};
-use entries::{StagedEntries, watermark};
+use entries::{StagedRaftEntries, watermark};
 use messages::to_raft;
 use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
 use votes::VoteTally;
@@ -98,7 +98,7 @@ pub struct RaftRoleState {
 
 /// The end of the committed part of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CommitWatermark {
+pub struct RaftCommitWatermark {
     /// The last committed index that this member has.
     pub index: u64,
     /// Where the frame of that entry ends. The store shows records up to here.
@@ -110,9 +110,9 @@ pub struct CommitWatermark {
 pub struct RaftOutput {
     /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost,
     /// duplicated or delayed.
-    pub messages: Vec<PeerMessage>,
+    pub messages: Vec<RaftPeerMessage>,
     /// The new end of the committed part, if it moved.
-    pub commit: Option<CommitWatermark>,
+    pub commit: Option<RaftCommitWatermark>,
     /// The new role, term or leader. The outcome is unknown to senders that are waiting for a
     /// response in an earlier term.
     pub role: Option<RaftRoleState>,
@@ -154,7 +154,7 @@ pub struct RaftStatus {
     /// The role.
     pub role: RaftRoleState,
     /// Whether the member may vote and acknowledge.
-    pub standing: RecoveryState,
+    pub standing: RaftMemberRecoveryState,
     /// Why this member must not lead, if so.
     pub unfit: Option<LeaderIneligibility>,
     /// First index in the log.
@@ -237,11 +237,11 @@ pub enum RaftRequestError {
 ///
 /// One thread calls the member. After each call [`RaftMember::take_output`] gives what is left to
 /// do; the log and the state file are written by then.
-pub struct RaftMember<L: EntryLog, F> {
+pub struct RaftMember<L: RaftEntryLog, F> {
     id: u64,
     raw: RawNode<RaftStorage<L>>,
     file: F,
-    gate: Arc<ProposalGate>,
+    gate: Arc<RaftProposalGate>,
     out: RaftOutput,
     preferred: Option<u64>,
     /// Ticks since the start.
@@ -251,13 +251,13 @@ pub struct RaftMember<L: EntryLog, F> {
     /// Readies whose entries are not persisted: number of the ready and its last index.
     unpersisted: VecDeque<(u64, u64)>,
     /// Acknowledgements that are sent when their entries are persisted.
-    held: VecDeque<PeerMessage>,
+    held: VecDeque<RaftPeerMessage>,
     /// Frames taken from the gate, and frames that are proposed but not yet adopted.
-    taken: Vec<EntryDescriptor>,
-    proposed: VecDeque<EntryDescriptor>,
+    taken: Vec<RaftEntryDescriptor>,
+    proposed: VecDeque<RaftEntryDescriptor>,
     /// The membership change that is being proposed. It is written when the library gives it an
     /// index.
-    changing: Option<MembershipChange>,
+    changing: Option<RaftMembershipChange>,
     /// Term of this member's leadership, and the index of its first entry. `None` while it does not
     /// lead.
     leading: Option<(u64, u64)>,
@@ -266,7 +266,7 @@ pub struct RaftMember<L: EntryLog, F> {
     transfer: Option<LeaderTransferState>,
     offer_at: u64,
     told_role: RaftRoleState,
-    told_commit: CommitWatermark,
+    told_commit: RaftCommitWatermark,
     ballot: VoteTally,
     /// The term in which every voter voted for the leader.
     all_voted: Option<u64>,
@@ -308,15 +308,15 @@ pub struct RaftMember<L: EntryLog, F> {
     random: u64,
 }
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Creates a member over its log. `saved` is the content of its state file; without one the
-    /// member begins as [`RecoveryState::Empty`].
+    /// member begins as [`RaftMemberRecoveryState::Empty`].
     pub fn new(
         settings: RaftSettings,
         saved: Option<HardState>,
         log: L,
         mut file: F,
-        gate: Arc<ProposalGate>,
+        gate: Arc<RaftProposalGate>,
     ) -> Result<Self, RaftMemberError> {
         let base = log.base();
         let mut hard = match saved {
@@ -325,7 +325,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 term: 0,
                 vote: 0,
                 commit: 0,
-                standing: RecoveryState::Empty,
+                standing: RaftMemberRecoveryState::Empty,
                 session: 0,
                 confs: vec![(0, settings.conf.clone())],
             },
@@ -341,7 +341,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             ));
         }
         if settings.unclean || hard.commit > log.last_index() {
-            hard.standing = hard.standing.max(RecoveryState::LostTail);
+            hard.standing = hard.standing.max(RaftMemberRecoveryState::LostTail);
         }
         // The number of the session grows also when the clock was set back.
         hard.session = hard.session.saturating_add(1).max(settings.now_ms);
@@ -369,10 +369,10 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             max_committed_size_per_ready: MAX_COMMITTED_WEIGHT,
             ..raft::Config::default()
         };
-        let placed = hard.standing != RecoveryState::Empty || log.last_index() > 0;
+        let placed = hard.standing != RaftMemberRecoveryState::Empty || log.last_index() > 0;
         let told_commit = watermark(&log, hard.commit);
         let (saved_commit, term) = (hard.commit, hard.term);
-        gate.close(GateClosed::NotLeader);
+        gate.close(RaftProposalRejection::NotLeader);
         // Changes that were committed in an earlier session.
         let tables = (settings.tables.max(base.index) + 1..=hard.commit)
             .filter(|&i| {
@@ -503,43 +503,47 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Handles a message and the frames of its entries, which follow each other. A message that no
     /// correct member sends is dropped, as if it had been lost.
-    pub fn step(&mut self, mut m: PeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
+    pub fn step(&mut self, mut m: RaftPeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
         if m.to == self.id && m.from != self.id && m.to_session > self.session() {
             self.bump_session(m.to_session)?;
         }
         if !self.admit(&mut m, frames) {
             return Ok(());
         }
-        if m.kind == PeerMessageType::Append && self.contradicts(&m) {
+        if m.kind == RaftPeerMessageType::Append && self.contradicts(&m) {
             return Err(RaftMemberError::State(
                 "this member has committed entries that its group does not have, as after a restore from another backup: \
                  empty its volume, and it copies the group's log",
             ));
         }
         match m.kind {
-            PeerMessageType::Rejoin => self.rejoin(&m)?,
-            PeerMessageType::RejoinResponse => {
+            RaftPeerMessageType::Rejoin => self.rejoin(&m)?,
+            RaftPeerMessageType::RejoinResponse => {
                 if m.context == self.rejoin_context() && m.term == self.raw.raft.term {
                     self.read = Some((m.index, m.term));
                 }
             }
-            PeerMessageType::Snapshot if m.snapshot.as_ref().is_some_and(|s| s.base.index == 0) => {
+            RaftPeerMessageType::Snapshot
+                if m.snapshot.as_ref().is_some_and(|s| s.base.index == 0) =>
+            {
                 self.place(&m)?;
             }
-            PeerMessageType::VoteResponse | PeerMessageType::PreVoteResponse if !m.reject => {
+            RaftPeerMessageType::VoteResponse | RaftPeerMessageType::PreVoteResponse
+                if !m.reject =>
+            {
                 self.count_vote(m)?
             }
             _ => {
                 let staged = std::mem::take(&mut m.entries);
-                let heard =
-                    m.kind == PeerMessageType::Heartbeat || m.kind == PeerMessageType::Append;
+                let heard = m.kind == RaftPeerMessageType::Heartbeat
+                    || m.kind == RaftPeerMessageType::Append;
                 let (from, term, all_voted) = (m.from, m.term, m.all_voted);
                 let snapshot = m.snapshot.take();
                 self.step_raft(to_raft(m, &staged, snapshot.as_deref()))?;
                 if heard && all_voted && term == self.raw.raft.term {
                     self.all_voted = Some(term);
                 }
-                self.advance(Some(StagedEntries {
+                self.advance(Some(StagedRaftEntries {
                     entries: &staged,
                     frames,
                     snapshot: snapshot.as_deref(),
@@ -554,7 +558,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.follow_up()
     }
 
-    /// Tells the member that [`EntryLog::persisted`] may have moved.
+    /// Tells the member that [`RaftEntryLog::persisted`] may have moved.
     pub fn persisted(&mut self) -> Result<(), RaftMemberError> {
         self.advance(None)?;
         self.follow_up()
@@ -625,12 +629,12 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.heard.get(&id).is_some_and(|&at| at >= since)
     }
 
-    fn standing(&self) -> RecoveryState {
+    fn standing(&self) -> RaftMemberRecoveryState {
         self.raw.store().hard.standing
     }
 
     fn sound(&self) -> bool {
-        self.standing() == RecoveryState::Recovered
+        self.standing() == RaftMemberRecoveryState::Recovered
     }
 
     /// Saves the hard state: term, vote and commit index are durable when this returns.
@@ -675,7 +679,10 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Carries out everything that the library has ready, in the order that Raft demands: state,
     /// log, then messages.
-    fn advance(&mut self, mut staged: Option<StagedEntries<'_>>) -> Result<(), RaftMemberError> {
+    fn advance(
+        &mut self,
+        mut staged: Option<StagedRaftEntries<'_>>,
+    ) -> Result<(), RaftMemberError> {
         self.advance_persisted();
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
@@ -758,8 +765,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             self.transfer = None;
             self.rejoined.clear();
             self.barriers.clear();
-            self.gate.close(GateClosed::NotLeader);
-            let proposed: Vec<EntryDescriptor> = self.proposed.drain(..).collect();
+            self.gate.close(RaftProposalRejection::NotLeader);
+            let proposed: Vec<RaftEntryDescriptor> = self.proposed.drain(..).collect();
             self.drop_frames(&proposed)?;
         }
         if leads && self.leading.is_none() {

@@ -2,9 +2,9 @@
 //! the library's decoders.
 //!
 //! The frames of the entries are not part of the encoding. They follow the message one after the
-//! other, each as long as its descriptor says ([`PeerMessage::frames_len`]).
+//! other, each as long as its descriptor says ([`RaftPeerMessage::frames_len`]).
 
-use super::entry::{BigEndianReader, EntryDescriptor, Membership, RaftEntryKind, RaftLogBase};
+use super::entry::{Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogBase};
 
 /// The most entries of one message. What fits into [`super::member::APPEND_BYTES`] is usually far
 /// less.
@@ -23,7 +23,7 @@ const ENTRY_BYTES: usize = 21;
 /// The type of a message. Messages of the library that never leave a member have no type here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum PeerMessageType {
+pub enum RaftPeerMessageType {
     /// Entries, with the commit index.
     Append = 1,
     /// Answer to an append: the index up to which the log agrees and is persisted, or the index to
@@ -52,7 +52,7 @@ pub enum PeerMessageType {
     PreVoteResponse = 12,
 }
 
-impl PeerMessageType {
+impl RaftPeerMessageType {
     fn from_u8(value: u8) -> Option<Self> {
         Some(match value {
             1 => Self::Append,
@@ -84,9 +84,9 @@ pub struct RaftSnapshot {
 
 /// One message. Fields that its type does not use are zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerMessage {
+pub struct RaftPeerMessage {
     /// The type.
-    pub kind: PeerMessageType,
+    pub kind: RaftPeerMessageType,
     /// The sender.
     pub from: u64,
     /// The receiver.
@@ -113,7 +113,7 @@ pub struct PeerMessage {
     pub reject_hint: u64,
     /// The leader was elected by every voter.
     pub all_voted: bool,
-    /// The sender may not vote or acknowledge ([`super::entry::RecoveryState`]).
+    /// The sender may not vote or acknowledge ([`super::entry::RaftMemberRecoveryState`]).
     pub unsure: bool,
     /// The sender began with an empty volume, so it has forgotten its votes too.
     pub blank: bool,
@@ -121,15 +121,15 @@ pub struct PeerMessage {
     pub unfit: bool,
     /// The receiver sends this back unchanged. It has at most [`MAX_CONTEXT`] bytes.
     pub context: Vec<u8>,
-    /// Only in a message of the type [`PeerMessageType::Snapshot`].
+    /// Only in a message of the type [`RaftPeerMessageType::Snapshot`].
     pub snapshot: Option<Box<RaftSnapshot>>,
     /// The entries, without gaps, from `index + 1` on.
-    pub entries: Vec<EntryDescriptor>,
+    pub entries: Vec<RaftEntryDescriptor>,
 }
 
-impl PeerMessage {
+impl RaftPeerMessage {
     /// A message whose other fields are empty.
-    pub fn new(kind: PeerMessageType, from: u64, to: u64) -> Self {
+    pub fn new(kind: RaftPeerMessageType, from: u64, to: u64) -> Self {
         Self {
             kind,
             from,
@@ -207,11 +207,11 @@ impl PeerMessage {
     /// `None` for anything that no member sends: unknown versions and types, lists beyond their
     /// bounds, entries whose terms or positions go back, and surplus bytes.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut r = BigEndianReader(bytes);
+        let mut r = RaftFieldReader(bytes);
         if r.u8()? != VERSION {
             return None;
         }
-        let kind = PeerMessageType::from_u8(r.u8()?)?;
+        let kind = RaftPeerMessageType::from_u8(r.u8()?)?;
         let flags = r.u8()?;
         if flags >= 1 << 6 {
             return None;
@@ -236,7 +236,7 @@ impl PeerMessage {
         }
         m.context = r.bytes(context)?.to_vec();
         let has_snapshot = flags & 16 != 0;
-        if has_snapshot != (kind == PeerMessageType::Snapshot) {
+        if has_snapshot != (kind == RaftPeerMessageType::Snapshot) {
             return None;
         }
         if has_snapshot {
@@ -249,7 +249,7 @@ impl PeerMessage {
             m.snapshot = Some(Box::new(RaftSnapshot { base, conf }));
         }
         let count = r.u32()? as usize;
-        if count > MAX_ENTRIES || (count > 0 && kind != PeerMessageType::Append) {
+        if count > MAX_ENTRIES || (count > 0 && kind != RaftPeerMessageType::Append) {
             return None;
         }
         if r.0.len() != count * ENTRY_BYTES {
@@ -259,7 +259,7 @@ impl PeerMessage {
         m.entries.reserve_exact(count);
         let (mut term, mut end, mut total) = (m.log_term, 0, 0_u64);
         for i in 0..count {
-            let entry = EntryDescriptor {
+            let entry = RaftEntryDescriptor {
                 index: m.index + 1 + i as u64,
                 term: r.u64()?,
                 position: r.u64()?,
@@ -289,13 +289,13 @@ mod tests {
 
     use super::*;
 
-    fn message() -> PeerMessage {
-        let mut m = PeerMessage::new(PeerMessageType::Append, 1, 2);
+    fn message() -> RaftPeerMessage {
+        let mut m = RaftPeerMessage::new(RaftPeerMessageType::Append, 1, 2);
         (m.session, m.term, m.log_term, m.index, m.commit) = (5, 9, 3, 100, 90);
         (m.all_voted, m.unfit) = (true, true);
         m.context = b"abc".to_vec();
         m.entries = (0..3)
-            .map(|i| EntryDescriptor {
+            .map(|i| RaftEntryDescriptor {
                 index: 101 + i,
                 term: 3 + i,
                 position: 1000 * i,
@@ -306,7 +306,7 @@ mod tests {
         m
     }
 
-    fn encoded(m: &PeerMessage) -> Vec<u8> {
+    fn encoded(m: &RaftPeerMessage) -> Vec<u8> {
         let mut out = Vec::new();
         m.encode(&mut out);
         out
@@ -314,8 +314,11 @@ mod tests {
 
     #[test]
     fn messages_survive_the_wire() {
-        assert_eq!(PeerMessage::decode(&encoded(&message())), Some(message()));
-        let mut m = PeerMessage::new(PeerMessageType::Snapshot, 1, 2);
+        assert_eq!(
+            RaftPeerMessage::decode(&encoded(&message())),
+            Some(message())
+        );
+        let mut m = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, 1, 2);
         m.term = 4;
         m.snapshot = Some(Box::new(RaftSnapshot {
             base: RaftLogBase {
@@ -325,23 +328,23 @@ mod tests {
             },
             conf: Membership::of_voters([(1, "a:1".into()), (2, "b:2".into())]),
         }));
-        assert_eq!(PeerMessage::decode(&encoded(&m)), Some(m));
+        assert_eq!(RaftPeerMessage::decode(&encoded(&m)), Some(m));
     }
 
     #[test]
     fn terms_and_positions_that_go_back_are_no_message() {
         let mut m = message();
         m.entries[1].term = 2;
-        assert_eq!(PeerMessage::decode(&encoded(&m)), None);
+        assert_eq!(RaftPeerMessage::decode(&encoded(&m)), None);
         let mut m = message();
         m.entries[2].position = 1050;
-        assert_eq!(PeerMessage::decode(&encoded(&m)), None);
+        assert_eq!(RaftPeerMessage::decode(&encoded(&m)), None);
         let mut m = message();
         m.entries[2].term = 10;
-        assert_eq!(PeerMessage::decode(&encoded(&m)), None);
+        assert_eq!(RaftPeerMessage::decode(&encoded(&m)), None);
         let mut m = message();
         m.index = u64::MAX - 1;
-        assert_eq!(PeerMessage::decode(&encoded(&m)), None);
+        assert_eq!(RaftPeerMessage::decode(&encoded(&m)), None);
     }
 
     proptest! {
@@ -351,14 +354,14 @@ mod tests {
             at in 0_usize..200,
             with in any::<u8>(),
         ) {
-            let _ = PeerMessage::decode(&bytes);
+            let _ = RaftPeerMessage::decode(&bytes);
             let good = encoded(&message());
             bytes.splice(..0, good.iter().copied());
-            let _ = PeerMessage::decode(&bytes);
+            let _ = RaftPeerMessage::decode(&bytes);
             bytes.truncate(good.len());
             let at = at % bytes.len();
             bytes[at] = with;
-            if let Some(m) = PeerMessage::decode(&bytes) {
+            if let Some(m) = RaftPeerMessage::decode(&bytes) {
                 prop_assert_eq!(encoded(&m), bytes);
             }
         }

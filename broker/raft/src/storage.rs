@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft::{Error, GetEntriesContext, RaftState, StorageError};
 
-use super::entry::{EntryDescriptor, EntryLog, HardState, Membership, RaftEntryKind};
+use super::entry::{HardState, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog};
 use super::member::APPEND_BYTES;
 use super::message::MAX_ENTRIES;
 
@@ -23,7 +23,7 @@ pub(super) fn weight(len: u32) -> usize {
 }
 
 /// The library's entry for a frame. Its data is a slice of a static array, so nothing is allocated.
-pub(super) fn to_entry(d: &EntryDescriptor) -> Entry {
+pub(super) fn to_entry(d: &RaftEntryDescriptor) -> Entry {
     Entry {
         entry_type: match d.kind {
             RaftEntryKind::Change => EntryType::EntryConfChange,
@@ -53,7 +53,7 @@ pub(super) struct RaftStorage<L> {
     pub(super) tables: BTreeSet<u64>,
 }
 
-impl<L: EntryLog> RaftStorage<L> {
+impl<L: RaftEntryLog> RaftStorage<L> {
     /// A storage over a log whose entries up to `hard.commit` are applied.
     pub(super) fn new(log: L, hard: HardState) -> Self {
         let (mut changes, mut tables) = (BTreeSet::new(), BTreeSet::new());
@@ -82,7 +82,7 @@ impl<L: EntryLog> RaftStorage<L> {
                 RaftEntryKind::Records
             };
             let (term, position, len) = (self.log.term(index)?, 0, 0);
-            Some(to_entry(&EntryDescriptor {
+            Some(to_entry(&RaftEntryDescriptor {
                 index,
                 term,
                 position,
@@ -93,7 +93,7 @@ impl<L: EntryLog> RaftStorage<L> {
     }
 }
 
-impl<L: EntryLog> raft::Storage for RaftStorage<L> {
+impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let mut state = RaftState::default();
         state.hard_state.term = self.hard.term;

@@ -18,16 +18,16 @@ use std::time::Duration;
 
 use admin::AdminClient;
 use broker_core::BrokerState;
-use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::node::role::ReplicaRole;
 use remoting::RemotingClient;
 
 use self::rule::{
-    ActingMasterDecision, BrokerGroupMembers, MasterAbsenceTracker, SlaveObservation,
+    ActingMasterDecision, ActingMasterInputs, BrokerGroupMembers, MasterAbsenceTracker,
 };
 use self::sender::EscapeSender;
 use crate::ha::metadata_sync;
-use crate::master_services::MasterServices;
+use crate::master_services::MasterOnlyServices;
 use crate::messaging::worker::ServiceThread;
 
 /// Limit for the request to a name server for the members of the group.
@@ -40,12 +40,12 @@ fn milliseconds(value: impl TryInto<u64>) -> Duration {
 /// Decides on its own thread whether this broker acts for its master.
 pub(crate) struct ActingMaster {
     state: Arc<BrokerState>,
-    duties: MasterServices,
+    duties: MasterOnlyServices,
     worker: ServiceThread,
 }
 
 impl ActingMaster {
-    pub(crate) fn new(state: &Arc<BrokerState>, duties: MasterServices) -> Self {
+    pub(crate) fn new(state: &Arc<BrokerState>, duties: MasterOnlyServices) -> Self {
         Self {
             state: Arc::clone(state),
             duties,
@@ -87,7 +87,7 @@ impl ActingMaster {
         }
     }
 
-    fn view(&self) -> SlaveObservation {
+    fn view(&self) -> ActingMasterInputs {
         let BrokerState {
             node,
             copies,
@@ -96,7 +96,7 @@ impl ActingMaster {
             ..
         } = &*self.state;
         let (config, role) = (node.config(), node.role.current());
-        SlaveObservation {
+        ActingMasterInputs {
             now: node.clock.monotonic(),
             own_id: role.broker_id,
             enabled: config.enable_slave_acting_master && config.enable_remote_escape,
@@ -131,7 +131,7 @@ impl ActingMaster {
     fn begin(
         &self,
         client: &RemotingClient,
-        view: &SlaveObservation,
+        view: &ActingMasterInputs,
         mut members: BrokerGroupMembers,
     ) {
         members.remove(&view.own_id);
@@ -148,7 +148,7 @@ impl ActingMaster {
         let sender = EscapeSender::new(&self.state, self.state.masters.clone());
         if let Err(error) = self
             .duties
-            .start(&DeliveryTarget::OtherMasters(Arc::new(sender)))
+            .start(&DueMessageDestination::OtherMasters(Arc::new(sender)))
         {
             tracing::error!(%error, "a part of the master's work does not run");
         }

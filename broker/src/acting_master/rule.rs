@@ -12,7 +12,7 @@ pub(super) type BrokerGroupMembers = BTreeMap<i64, String>;
 
 /// What a slave knows at a moment. Times are those of the monotonic clock.
 #[derive(Clone, Debug)]
-pub(super) struct SlaveObservation {
+pub(super) struct ActingMasterInputs {
     pub(super) now: Duration,
     pub(super) own_id: i64,
     /// `enableSlaveActingMaster` and `enableRemoteEscape`.
@@ -48,7 +48,7 @@ impl MasterAbsenceTracker {
     /// answers. It is called only if the response matters.
     pub(super) fn step(
         &mut self,
-        view: &SlaveObservation,
+        view: &ActingMasterInputs,
         members: impl FnOnce() -> Option<BrokerGroupMembers>,
     ) -> ActingMasterDecision {
         let returns = view
@@ -89,13 +89,13 @@ mod tests {
 
     /// A second, what the slave knows then, the ids that name servers return, and what the slave
     /// does.
-    type ScenarioStep<'a> = (u64, fn(&mut SlaveObservation), Option<&'a [i64]>, &'a str);
+    type ScenarioStep<'a> = (u64, fn(&mut ActingMasterInputs), Option<&'a [i64]>, &'a str);
 
     /// Slave 1 in these moments.
     fn story(steps: &[ScenarioStep<'_>]) {
         let mut watch = MasterAbsenceTracker::default();
         for (second, change, ids, expected) in steps {
-            let mut view = SlaveObservation {
+            let mut view = ActingMasterInputs {
                 now: Duration::from_secs(*second),
                 own_id: 1,
                 enabled: true,
@@ -114,9 +114,9 @@ mod tests {
         }
     }
 
-    fn alone(_: &mut SlaveObservation) {}
+    fn alone(_: &mut ActingMasterInputs) {}
 
-    fn with_master(view: &mut SlaveObservation) {
+    fn with_master(view: &mut ActingMasterInputs) {
         view.has_master = true;
     }
 
@@ -142,7 +142,7 @@ mod tests {
             (11, alone, Some(&[1, 2]), "begin"),
         ]);
         let mut watch = MasterAbsenceTracker::default();
-        let view = |second, own_id| SlaveObservation {
+        let view = |second, own_id| ActingMasterInputs {
             now: Duration::from_secs(second),
             own_id,
             enabled: true,
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_returning_master_ends_it_before_it_is_registered() {
-        fn returned(view: &mut SlaveObservation) {
+        fn returned(view: &mut ActingMasterInputs) {
             view.master_returned = Some(Duration::from_secs(12));
         }
         story(&[
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn nothing_happens_while_the_keys_are_not_set() {
-        fn off(view: &mut SlaveObservation) {
+        fn off(view: &mut ActingMasterInputs) {
             view.enabled = false;
         }
         story(&[

@@ -5,7 +5,7 @@
 //! `number (1) length (1) value`. Unknown fields are skipped, so later versions can add some. A
 //! greeting without one of the fields below is refused.
 
-use broker_raft::message::PeerMessageType;
+use broker_raft::message::RaftPeerMessageType;
 
 const MAGIC: &[u8; 4] = b"RCDL";
 const VERSION: u8 = 2;
@@ -23,7 +23,7 @@ const LANE: u8 = 6;
 
 /// Identity and settings of a member, as it sends them to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerIdentity {
+pub struct RaftPeerIdentity {
     /// The member's id.
     pub id: u64,
     /// `dLegerGroup`.
@@ -40,26 +40,26 @@ pub struct PeerIdentity {
 /// What a connection is for. Entries can take long to transmit, so small messages have a connection
 /// of their own and do not wait behind them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PeerChannelKind {
+pub(super) enum RaftChannelKind {
     /// Messages without frames: heartbeats, votes, answers.
     Words,
     /// Entries, and messages that must stay in order with them.
     Entries,
 }
 
-impl PeerChannelKind {
+impl RaftChannelKind {
     pub(super) const ALL: [Self; 2] = [Self::Words, Self::Entries];
 
-    pub(super) fn of(kind: PeerMessageType) -> Self {
+    pub(super) fn of(kind: RaftPeerMessageType) -> Self {
         match kind {
-            PeerMessageType::Append | PeerMessageType::Snapshot => Self::Entries,
+            RaftPeerMessageType::Append | RaftPeerMessageType::Snapshot => Self::Entries,
             _ => Self::Words,
         }
     }
 }
 
 /// Encodes a greeting.
-pub(super) fn encode(identity: &PeerIdentity, lane: PeerChannelKind) -> Vec<u8> {
+pub(super) fn encode(identity: &RaftPeerIdentity, lane: RaftChannelKind) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.push(VERSION);
     out.extend_from_slice(&[0; 2]);
@@ -94,7 +94,7 @@ pub(super) fn length(head: [u8; HEAD]) -> Result<usize, &'static str> {
 }
 
 /// Decodes the fields: who connects, and for what. `None` if a field is missing or invalid.
-pub(super) fn decode(mut facts: &[u8]) -> Option<(PeerIdentity, PeerChannelKind)> {
+pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelKind)> {
     let (mut id, mut group, mut address, mut segment_size, mut sync_flush, mut lane) =
         (None, None, None, None, None, None);
     let number = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
@@ -109,14 +109,14 @@ pub(super) fn decode(mut facts: &[u8]) -> Option<(PeerIdentity, PeerChannelKind)
             SEGMENT_SIZE => segment_size = number(value),
             SYNC_FLUSH => sync_flush = Some(value == [1]),
             LANE => {
-                lane = PeerChannelKind::ALL
+                lane = RaftChannelKind::ALL
                     .into_iter()
                     .find(|lane| value == [*lane as u8])
             }
             _ => {}
         }
     }
-    let identity = PeerIdentity {
+    let identity = RaftPeerIdentity {
         id: id.filter(|id| *id != 0)?,
         group: group?,
         address: address?,
@@ -132,8 +132,8 @@ mod tests {
 
     use super::*;
 
-    fn identity() -> PeerIdentity {
-        PeerIdentity {
+    fn identity() -> RaftPeerIdentity {
+        RaftPeerIdentity {
             id: 3,
             group: "group".into(),
             address: "10.0.0.3:10911".into(),
@@ -142,7 +142,7 @@ mod tests {
         }
     }
 
-    fn read(bytes: &[u8]) -> Option<(PeerIdentity, PeerChannelKind)> {
+    fn read(bytes: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelKind)> {
         let (head, facts) = bytes.split_at_checked(HEAD)?;
         let length = length(head.try_into().ok()?).ok()?;
         decode(facts.get(..length)?)
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn greetings_survive_the_wire() {
-        for lane in PeerChannelKind::ALL {
+        for lane in RaftChannelKind::ALL {
             let mut bytes = encode(&identity(), lane);
             assert_eq!(read(&bytes), Some((identity(), lane)));
             bytes.push(0);
@@ -160,10 +160,10 @@ mod tests {
 
     #[test]
     fn a_fact_that_nobody_knows_yet_is_passed_over_and_a_missing_one_is_not() {
-        let bytes = encode(&identity(), PeerChannelKind::Words);
+        let bytes = encode(&identity(), RaftChannelKind::Words);
         let facts = &bytes[HEAD..];
         let more = [facts, &[200, 3, 1, 2, 3]].concat();
-        assert_eq!(decode(&more), Some((identity(), PeerChannelKind::Words)));
+        assert_eq!(decode(&more), Some((identity(), RaftChannelKind::Words)));
         let lane = facts.len() - 3;
         assert_eq!(decode(&facts[..lane]), None);
         assert_eq!(decode(&facts[10..]), None, "no id");
@@ -173,7 +173,7 @@ mod tests {
     fn what_is_no_member_is_told_by_its_first_bytes() {
         let head = |bytes: &[u8]| length(bytes[..HEAD].try_into().unwrap());
         assert!(head(b"GET / HTTP/1.1").is_err());
-        let mut bytes = encode(&identity(), PeerChannelKind::Words);
+        let mut bytes = encode(&identity(), RaftChannelKind::Words);
         assert!(head(&bytes).is_ok());
         bytes[5] = 0xff;
         assert!(head(&bytes).is_err(), "too long");
@@ -191,7 +191,7 @@ mod tests {
         ) {
             let _ = read(&bytes);
             let _ = decode(&bytes);
-            let mut good = encode(&identity(), PeerChannelKind::Entries);
+            let mut good = encode(&identity(), RaftChannelKind::Entries);
             let at = at % good.len();
             good[at] = with;
             let _ = read(&good);

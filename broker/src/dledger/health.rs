@@ -16,7 +16,7 @@ const FLUSH_STALL: Duration = Duration::from_secs(30);
 
 /// Notes when the group's thread last finished a loop, so that other threads can see whether it
 /// hangs.
-pub(super) struct DriverWatchdog {
+pub(super) struct RaftDriverWatchdog {
     began: Instant,
     last_ms: AtomicU64,
     /// Whether the broker lost its role because the thread hung.
@@ -25,7 +25,7 @@ pub(super) struct DriverWatchdog {
     end: Condvar,
 }
 
-impl DriverWatchdog {
+impl RaftDriverWatchdog {
     pub(super) fn new() -> Self {
         Self {
             began: Instant::now(),
@@ -75,7 +75,7 @@ impl DriverWatchdog {
 
 /// State of the log at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogHealthSample {
+pub(super) struct CommitLogHealthSample {
     /// False while the disk is full.
     pub(super) writable: bool,
     /// Whether the log is below its own limits and accepts appends.
@@ -84,7 +84,7 @@ pub(super) struct LogHealthSample {
     pub(super) flushed: u64,
 }
 
-impl LogHealthSample {
+impl CommitLogHealthSample {
     pub(super) fn of(store: &MessageStore) -> Self {
         Self {
             writable: store.writable().is_ok(),
@@ -96,14 +96,14 @@ impl LogHealthSample {
 }
 
 /// Decides whether the log accepts appends, and since when.
-pub(super) struct LogCapacityMonitor {
+pub(super) struct CommitLogCapacityMonitor {
     flush_due_after: Duration,
     full_since: Option<Instant>,
     flushed: u64,
     flushed_at: Instant,
 }
 
-impl LogCapacityMonitor {
+impl CommitLogCapacityMonitor {
     /// `flush_due_after` is the longest time until written data is flushed
     /// (`flushCommitLogThoroughInterval`).
     pub(super) fn new(flush_due_after: Duration, now: Instant) -> Self {
@@ -118,7 +118,7 @@ impl LogCapacityMonitor {
     /// Whether the log accepts appends. It does not while the disk is full. If it is only at a
     /// limit of its own, because its disk is slower than its senders, it usually accepts appends
     /// again in a moment. If its background flushes hang, it will soon accept none.
-    pub(super) fn accepts_appends(&mut self, log: LogHealthSample, now: Instant) -> bool {
+    pub(super) fn accepts_appends(&mut self, log: CommitLogHealthSample, now: Instant) -> bool {
         self.full_since = if log.has_room {
             None
         } else {
@@ -140,8 +140,8 @@ mod tests {
     const DUE: Duration = Duration::from_secs(10);
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn log(written: u64, flushed: u64) -> LogHealthSample {
-        LogHealthSample {
+    fn log(written: u64, flushed: u64) -> CommitLogHealthSample {
+        CommitLogHealthSample {
             writable: true,
             has_room: true,
             written,
@@ -152,14 +152,14 @@ mod tests {
     #[test]
     fn a_full_disk_is_no_room_at_once_and_a_bound_of_the_log_only_after_a_while() {
         let now = Instant::now();
-        let mut room = LogCapacityMonitor::new(DUE, now);
-        let full = LogHealthSample {
+        let mut room = CommitLogCapacityMonitor::new(DUE, now);
+        let full = CommitLogHealthSample {
             writable: false,
             ..log(9, 9)
         };
         assert!(!room.accepts_appends(full, now));
         assert!(room.accepts_appends(log(9, 9), now));
-        let bounded = LogHealthSample {
+        let bounded = CommitLogHealthSample {
             has_room: false,
             ..log(9, 9)
         };
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn a_background_flush_that_hangs_is_no_room_in_the_end() {
         let now = Instant::now();
-        let mut room = LogCapacityMonitor::new(DUE, now);
+        let mut room = CommitLogCapacityMonitor::new(DUE, now);
         let late = DUE + FLUSH_STALL;
         assert!(
             room.accepts_appends(log(9, 9), now + 5 * late),
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_comes_round_does_not_hang() {
-        let pulse = DriverWatchdog::new();
+        let pulse = RaftDriverWatchdog::new();
         pulse.beat();
         assert!(!pulse.is_stalled());
         assert!(!pulse.ended_within(Duration::ZERO));

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use broker_raft::entry::{
-    EntryDescriptor, EntryLog, HardState, HardStateStore, RaftEntryKind, RaftLogBase,
+    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
 };
-use broker_raft::gate::{GateClosed, ProposalGate};
+use broker_raft::gate::{RaftProposalGate, RaftProposalRejection};
 use store::{
-    EntryId, FRAME_HEADER, FrameAppendHook, LastShutdown, MessageStore, PutError, RaftFrame,
-    SlotFile,
+    DoubleBufferedFile, FRAME_HEADER, LastShutdown, MessageStore, PutError, RaftEntryId, RaftFrame,
+    RaftFrameAppendHook,
 };
 
 /// Limit for the flush at start of what the log contains.
@@ -81,7 +81,7 @@ impl RaftCommitLog {
         self.unpersisted.push_back((index, end));
     }
 
-    fn frame(&self, entry: &EntryDescriptor) -> io::Result<RaftFrame> {
+    fn frame(&self, entry: &RaftEntryDescriptor) -> io::Result<RaftFrame> {
         self.store
             .frame(entry.index)
             .map_err(failed)?
@@ -90,9 +90,9 @@ impl RaftCommitLog {
     }
 }
 
-impl EntryLog for RaftCommitLog {
+impl RaftEntryLog for RaftCommitLog {
     fn base(&self) -> RaftLogBase {
-        let (EntryId { index, term }, position) = self.store.log_start();
+        let (RaftEntryId { index, term }, position) = self.store.log_start();
         RaftLogBase {
             index,
             term,
@@ -111,12 +111,12 @@ impl EntryLog for RaftCommitLog {
         self.store.entry_term(index).ok().flatten()
     }
 
-    fn entry(&self, index: u64) -> Option<EntryDescriptor> {
+    fn entry(&self, index: u64) -> Option<RaftEntryDescriptor> {
         if index > self.last {
             return None;
         }
         let frame = self.store.frame(index).ok().flatten()?;
-        Some(EntryDescriptor {
+        Some(RaftEntryDescriptor {
             index: frame.index,
             term: frame.term,
             position: frame.position,
@@ -125,18 +125,18 @@ impl EntryLog for RaftCommitLog {
         })
     }
 
-    fn read(&self, entry: &EntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
+    fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
         let frame = self.frame(entry)?;
         self.store.read_frame(&frame, out).map_err(failed)
     }
 
-    fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>> {
+    fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.read(entry, &mut bytes)?;
         Ok(bytes.split_off(FRAME_HEADER))
     }
 
-    fn verify(&self, entry: &EntryDescriptor, frame: &[u8]) -> bool {
+    fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool {
         RaftFrame::parse(frame).is_some_and(|f| {
             f.index == entry.index
                 && f.term == entry.term
@@ -174,7 +174,7 @@ impl EntryLog for RaftCommitLog {
         false
     }
 
-    fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()> {
+    fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()> {
         let header = RaftFrame::parse(frame).ok_or(io::ErrorKind::InvalidData)?;
         if !self.store.is_following() {
             self.store.close_gate();
@@ -191,7 +191,7 @@ impl EntryLog for RaftCommitLog {
         term: u64,
         kind: RaftEntryKind,
         payload: &[u8],
-    ) -> io::Result<EntryDescriptor> {
+    ) -> io::Result<RaftEntryDescriptor> {
         let frame = self
             .store
             .append_entry(term, u32::from(kind as u8), payload)
@@ -203,7 +203,7 @@ impl EntryLog for RaftCommitLog {
             )));
         }
         self.added(index, frame.end());
-        Ok(EntryDescriptor {
+        Ok(RaftEntryDescriptor {
             index,
             term,
             position: frame.position,
@@ -212,7 +212,7 @@ impl EntryLog for RaftCommitLog {
         })
     }
 
-    fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()> {
+    fn adopt(&mut self, entry: &RaftEntryDescriptor) -> io::Result<()> {
         if entry.index != self.last + 1 {
             return Err(io::Error::other(format!(
                 "entry {} does not follow entry {}",
@@ -237,7 +237,7 @@ impl EntryLog for RaftCommitLog {
     }
 
     fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
-        let entry = EntryId {
+        let entry = RaftEntryId {
             index: base.index,
             term: base.term,
         };
@@ -261,12 +261,18 @@ impl EntryLog for RaftCommitLog {
 
 /// Gives each frame of the send path its place in the group's log.
 pub(super) struct RaftFrameStamper {
-    pub(super) gate: Arc<ProposalGate>,
+    pub(super) gate: Arc<RaftProposalGate>,
     pub(super) wake: Box<dyn Fn() + Send + Sync>,
 }
 
-impl FrameAppendHook for RaftFrameStamper {
-    fn stamp(&self, entry: EntryId, kind: u32, position: u64, len: u32) -> Result<(), PutError> {
+impl RaftFrameAppendHook for RaftFrameStamper {
+    fn stamp(
+        &self,
+        entry: RaftEntryId,
+        kind: u32,
+        position: u64,
+        len: u32,
+    ) -> Result<(), PutError> {
         let kind = u8::try_from(kind)
             .ok()
             .and_then(RaftEntryKind::from_u8)
@@ -275,11 +281,11 @@ impl FrameAppendHook for RaftFrameStamper {
             .gate
             .stamp_as(entry.term, entry.index, kind, position, len)
             .map_err(|why| match why {
-                GateClosed::NotLeader => PutError::NotLeader,
-                GateClosed::Paused => {
+                RaftProposalRejection::NotLeader => PutError::NotLeader,
+                RaftProposalRejection::Paused => {
                     PutError::Busy("the group is changing its members or its leader")
                 }
-                GateClosed::Full => PutError::Busy(
+                RaftProposalRejection::Full => PutError::Busy(
                     "too many messages are waiting for the other members of the group",
                 ),
             })?;
@@ -325,7 +331,7 @@ impl PersistedRaftState {
 /// | committed position 8 | boot id 16 | SYNC_FLUSH 1 | hard state |
 pub struct RaftStateFile {
     directory: PathBuf,
-    file: SlotFile,
+    file: DoubleBufferedFile,
     committed: Arc<AtomicU64>,
     store: Arc<MessageStore>,
     boot_id: [u8; 16],
@@ -347,7 +353,7 @@ impl RaftStateFile {
     ) -> Self {
         Self {
             directory: directory.to_owned(),
-            file: SlotFile::new(state_path(directory)),
+            file: DoubleBufferedFile::new(state_path(directory)),
             committed,
             store,
             boot_id: store::boot_id(),
@@ -364,7 +370,7 @@ impl RaftStateFile {
                 path.display()
             ))
         };
-        match SlotFile::read(&path) {
+        match DoubleBufferedFile::read(&path) {
             Ok(Some(bytes)) => decode(&bytes).map(Some).ok_or_else(damaged),
             Ok(None) => Ok(None),
             Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(damaged()),
@@ -407,7 +413,7 @@ impl HardStateStore for RaftStateFile {
 
 #[cfg(test)]
 mod tests {
-    use broker_raft::entry::{Membership, RecoveryState};
+    use broker_raft::entry::{Membership, RaftMemberRecoveryState};
 
     use super::*;
 
@@ -426,7 +432,7 @@ mod tests {
             term: 3,
             vote: 2,
             commit: 70,
-            standing: RecoveryState::Recovered,
+            standing: RaftMemberRecoveryState::Recovered,
             session: 9,
             confs: vec![(0, Membership::of_voters([(1, "a:1".to_owned())]))],
         };

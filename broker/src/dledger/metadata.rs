@@ -13,9 +13,9 @@
 //! that is saved after them; a restart reads the entries behind this index again.
 //!
 //! Invariant: **applied to empty metadata, the log gives the current metadata**. So a new member
-//! needs nothing but the log. Each row knows the last entry that contains it ([`MetadataTables`]),
-//! and retention keeps that entry. The leader appends a row again before the old entry holds up
-//! retention for long.
+//! needs nothing but the log. Each row knows the last entry that contains it
+//! ([`ReplicatedMetadataTables`]), and retention keeps that entry. The leader appends a row again
+//! before the old entry holds up retention for long.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 
 use broker_core::access::users::User;
 use broker_core::metadata::committer::{
-    CommitFuture, CommitUnknown, MetadataChanges, MetadataCommitError, MetadataCommitter,
-    MetadataVersion, SubscriptionGroupRow,
+    MetadataChangeBatch, MetadataCommitError, MetadataCommitFuture, MetadataCommitPoint,
+    MetadataCommitUnknown, MetadataCommitter, SubscriptionGroupRow,
 };
 use broker_core::{BrokerState, config_file};
 use broker_raft::entry::RaftEntryKind;
@@ -38,7 +38,7 @@ mod format;
 mod ledger;
 
 pub use format::{MetadataCheckpoint, MetadataFiles};
-pub use ledger::{MetadataLedger, MetadataTables};
+pub use ledger::{ReplicatedMetadataState, ReplicatedMetadataTables};
 
 /// Size of one entry, plus one row at most. One message between members carries about as much.
 const MAX_ENTRY_BYTES: u64 = 256 * 1024;
@@ -95,7 +95,7 @@ pub struct ReplicatedMetadata {
     starts_empty: bool,
     /// The content of the `tables` file at start, or what replaces it.
     began: MetadataCheckpoint,
-    ledger: Mutex<MetadataLedger>,
+    ledger: Mutex<ReplicatedMetadataState>,
     progress: watch::Sender<MetadataApplyProgress>,
     /// All changes in the log up to this index are applied.
     reached: AtomicU64,
@@ -105,7 +105,7 @@ pub struct ReplicatedMetadata {
     /// [`MetadataCheckpoint::first_retained_index`].
     kept_from: AtomicU64,
     jobs: mpsc::Sender<MetadataApplyJob>,
-    threads: Mutex<MetadataThreads>,
+    threads: Mutex<MetadataThreadsState>,
     /// The metadata has changed since its files were written.
     topics_changed: AtomicBool,
     groups_changed: AtomicBool,
@@ -119,7 +119,7 @@ pub struct ReplicatedMetadata {
     stopping: AtomicBool,
 }
 
-enum MetadataThreads {
+enum MetadataThreadsState {
     Not(mpsc::Receiver<MetadataApplyJob>),
     Run {
         applier: JoinHandle<()>,
@@ -185,7 +185,11 @@ impl ReplicatedMetadata {
             );
         }
         let (jobs, receiver) = mpsc::channel();
-        let ledger = MetadataLedger::new(MetadataTables::default(), began.index, began.complete);
+        let ledger = ReplicatedMetadataState::new(
+            ReplicatedMetadataTables::default(),
+            began.index,
+            began.complete,
+        );
         let tables = Arc::new(Self {
             piece: MAX_ENTRY_BYTES.min(store.segment_size() / MIN_ENTRIES_PER_SEGMENT),
             files,
@@ -201,7 +205,7 @@ impl ReplicatedMetadata {
             done: AtomicU64::new(0),
             kept_from: AtomicU64::new(began.first_retained_index()),
             jobs,
-            threads: Mutex::new(MetadataThreads::Not(receiver)),
+            threads: Mutex::new(MetadataThreadsState::Not(receiver)),
             topics_changed: AtomicBool::new(true),
             groups_changed: AtomicBool::new(true),
             users_changed: AtomicBool::new(true),
@@ -233,7 +237,7 @@ impl ReplicatedMetadata {
         users: impl IntoIterator<Item = User>,
     ) {
         let oldest = self.began.oldest;
-        let tables = MetadataTables::of(oldest, topics, groups).with_users(oldest, users);
+        let tables = ReplicatedMetadataTables::of(oldest, topics, groups).with_users(oldest, users);
         self.ledger.lock().agreed = Arc::new(tables);
     }
 
@@ -243,12 +247,12 @@ impl ReplicatedMetadata {
     }
 
     /// The committed metadata, as far as this member has applied it.
-    pub fn committed_tables(&self) -> Arc<MetadataTables> {
+    pub fn committed_tables(&self) -> Arc<ReplicatedMetadataTables> {
         Arc::clone(self.ledger.lock().committed())
     }
 
     /// The metadata that this broker shows.
-    pub(crate) fn visible_tables(&self) -> MetadataTables {
+    pub(crate) fn visible_tables(&self) -> ReplicatedMetadataTables {
         self.ledger.lock().visible()
     }
 
@@ -263,8 +267,8 @@ impl ReplicatedMetadata {
     /// shown when they are committed.
     fn append(
         &self,
-        ledger: &mut MetadataLedger,
-        changes: MetadataChanges,
+        ledger: &mut ReplicatedMetadataState,
+        changes: MetadataChangeBatch,
     ) -> Result<(), MetadataCommitError> {
         let pieces = changes.split_by_size(self.piece);
         let count = pieces.len();
@@ -278,7 +282,7 @@ impl ReplicatedMetadata {
                 Err(error) if nth == 0 => return Err(error.into()),
                 Err(error) => {
                     tracing::warn!(%error, entries = nth, of = count, "only a part of a change was appended");
-                    return Err(CommitUnknown.into());
+                    return Err(MetadataCommitUnknown.into());
                 }
             }
         }
@@ -374,7 +378,7 @@ impl ReplicatedMetadata {
             .restore(|| self.visible_tables().users().cloned().collect());
     }
 
-    fn read(&self, index: u64) -> Result<Option<MetadataChanges>, String> {
+    fn read(&self, index: u64) -> Result<Option<MetadataChangeBatch>, String> {
         let mut bytes = Vec::new();
         let read = match self.store.frame(index) {
             Ok(Some(frame)) => self.store.read_frame(&frame, &mut bytes).map(|()| true),
@@ -389,7 +393,9 @@ impl ReplicatedMetadata {
             Ok(false) => return Err(format!("entry {index} is not in the log")),
             Err(error) => return Err(format!("entry {index} cannot be read: {error}")),
         }
-        let changes = bytes.get(FRAME_HEADER..).and_then(MetadataChanges::decode);
+        let changes = bytes
+            .get(FRAME_HEADER..)
+            .and_then(MetadataChangeBatch::decode);
         let unknown = || {
             format!(
                 "entry {index} contains a change of topics or groups that this version cannot read"
@@ -433,7 +439,8 @@ impl ReplicatedMetadata {
         wake: Arc<dyn Fn() + Send + Sync>,
     ) -> std::io::Result<()> {
         let mut threads = self.threads.lock();
-        let MetadataThreads::Not(jobs) = std::mem::replace(&mut *threads, MetadataThreads::Ended)
+        let MetadataThreadsState::Not(jobs) =
+            std::mem::replace(&mut *threads, MetadataThreadsState::Ended)
         else {
             return Ok(());
         };
@@ -457,7 +464,7 @@ impl ReplicatedMetadata {
         })?;
         // If this fails, dropping `stop` ends the other thread.
         let applier = self.spawn("dledger-tables", wake, move || applier.run(&jobs))?;
-        *threads = MetadataThreads::Run {
+        *threads = MetadataThreadsState::Run {
             applier,
             keeper,
             stop,
@@ -490,8 +497,8 @@ impl ReplicatedMetadata {
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
         let _ = self.jobs.send(MetadataApplyJob::Stop);
-        let threads = std::mem::replace(&mut *self.threads.lock(), MetadataThreads::Ended);
-        if let MetadataThreads::Run {
+        let threads = std::mem::replace(&mut *self.threads.lock(), MetadataThreadsState::Ended);
+        if let MetadataThreadsState::Run {
             applier,
             keeper,
             stop,
@@ -535,7 +542,7 @@ impl MetadataCommitter for ReplicatedMetadata {
 
     /// Appends changes. The store must be driven afterwards, by the caller or by the group's
     /// thread.
-    fn propose(&self, changes: MetadataChanges) -> Result<(), MetadataCommitError> {
+    fn propose(&self, changes: MetadataChangeBatch) -> Result<(), MetadataCommitError> {
         let mut ledger = self.ledger.lock();
         if let Some(why) = ledger.conflict(&changes) {
             return Err(PutError::Busy(why).into());
@@ -551,25 +558,25 @@ impl MetadataCommitter for ReplicatedMetadata {
         appended
     }
 
-    fn current_version(&self) -> MetadataVersion {
-        MetadataVersion {
+    fn current_version(&self) -> MetadataCommitPoint {
+        MetadataCommitPoint {
             era: self.progress.borrow().era,
         }
     }
 
-    fn is_committed(&self, since: MetadataVersion) -> bool {
+    fn is_committed(&self, since: MetadataCommitPoint) -> bool {
         let ledger = self.ledger.lock();
         !ledger.has_pending() && self.progress.borrow().era == since.era
     }
 
-    fn wait_committed(&self, since: MetadataVersion) -> CommitFuture<'_> {
+    fn wait_committed(&self, since: MetadataCommitPoint) -> MetadataCommitFuture<'_> {
         Box::pin(async move {
             let newest = self.ledger.lock().newest();
             let mut progress = self.progress.subscribe();
             let done = progress.wait_for(|p| p.era != since.era || p.applied >= newest);
             match tokio::time::timeout(COMMIT_TIMEOUT, done).await {
                 Ok(Ok(progress)) if progress.era == since.era => Ok(()),
-                _ => Err(CommitUnknown),
+                _ => Err(MetadataCommitUnknown),
             }
         })
     }
@@ -665,7 +672,7 @@ impl MetadataApplier {
 
     /// Makes the broker show these changes, and notes that everything up to the entry `applied` is
     /// applied.
-    fn publish(&self, broker: &BrokerState, changes: &mut Vec<MetadataChanges>, applied: u64) {
+    fn publish(&self, broker: &BrokerState, changes: &mut Vec<MetadataChangeBatch>, applied: u64) {
         let tables = &self.tables;
         if !changes.is_empty() {
             broker.metadata.topics.apply_committed(changes);
@@ -773,7 +780,7 @@ impl MetadataCheckpointer {
     fn write(
         &mut self,
         broker: &BrokerState,
-        agreed: &MetadataTables,
+        agreed: &ReplicatedMetadataTables,
         mut saved: MetadataCheckpoint,
         [topics, groups, users]: [bool; 3],
     ) -> bool {

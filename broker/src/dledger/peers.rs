@@ -7,19 +7,19 @@ use broker_core::node::settings::name_of;
 use broker_raft::entry::MAX_MEMBERS;
 use parking_lot::Mutex;
 
-use super::transport::PeerIdentity;
+use super::transport::RaftPeerIdentity;
 
 /// Limit of remembered greetings: any program that reaches the port can connect with any id.
 const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
 
 /// This member, and the reports of the others.
-pub(super) struct PeerIdentities {
-    own: PeerIdentity,
-    told: Mutex<BTreeMap<u64, PeerIdentity>>,
+pub(super) struct RaftPeerIdentities {
+    own: RaftPeerIdentity,
+    told: Mutex<BTreeMap<u64, RaftPeerIdentity>>,
 }
 
-impl PeerIdentities {
-    pub(super) fn new(own: PeerIdentity) -> Self {
+impl RaftPeerIdentities {
+    pub(super) fn new(own: RaftPeerIdentity) -> Self {
         Self {
             own,
             told: Mutex::default(),
@@ -27,7 +27,7 @@ impl PeerIdentities {
     }
 
     /// Notes the greeting of a member. The error says why its connection is refused.
-    pub(super) fn record_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
+    pub(super) fn record_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String> {
         let before = {
             let mut told = self.told.lock();
             let before = told.insert(caller.id, caller.clone());
@@ -53,7 +53,7 @@ impl PeerIdentities {
         Ok(())
     }
 
-    fn disagrees(&self, other: &PeerIdentity) -> Option<String> {
+    fn disagrees(&self, other: &RaftPeerIdentity) -> Option<String> {
         (other.segment_size != self.own.segment_size).then(|| {
             format!(
                 "{} has mappedFileSizeCommitLog={} and this member {}: their logs cannot be equal",
@@ -84,7 +84,7 @@ impl PeerIdentities {
     }
 }
 
-fn flush_mode(member: &PeerIdentity) -> &'static str {
+fn flush_mode(member: &RaftPeerIdentity) -> &'static str {
     if member.sync_flush {
         "SYNC_FLUSH"
     } else {
@@ -96,8 +96,8 @@ fn flush_mode(member: &PeerIdentity) -> &'static str {
 mod tests {
     use super::*;
 
-    fn member(id: u64, segment_size: u64, sync_flush: bool) -> PeerIdentity {
-        PeerIdentity {
+    fn member(id: u64, segment_size: u64, sync_flush: bool) -> RaftPeerIdentity {
+        RaftPeerIdentity {
             id,
             group: "group".into(),
             address: format!("10.0.0.{id}:10911"),
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn who_has_segments_of_another_size_is_not_listened_to_until_they_are_alike() {
-        let peers = PeerIdentities::new(member(1, 1 << 20, true));
+        let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         assert_eq!(peers.record_handshake(&member(2, 1 << 20, true)), Ok(()));
         assert_eq!(peers.config_mismatch(), None);
         let why = peers
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn of_many_who_call_the_members_are_remembered() {
-        let peers = PeerIdentities::new(member(1, 1 << 20, true));
+        let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         for id in (2..5).chain(1_000..2_000) {
             assert_eq!(peers.record_handshake(&member(id, 1 << 20, true)), Ok(()));
         }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn who_syncs_otherwise_belongs_to_the_group_all_the_same() {
-        let peers = PeerIdentities::new(member(1, 1 << 20, true));
+        let peers = RaftPeerIdentities::new(member(1, 1 << 20, true));
         assert_eq!(peers.record_handshake(&member(2, 1 << 20, false)), Ok(()));
         assert_eq!(peers.flush(1), Some("SYNC_FLUSH"));
         assert_eq!(peers.flush(2), Some("ASYNC_FLUSH"));

@@ -18,21 +18,25 @@ use broker_core::BrokerState;
 use broker_core::node::role;
 use broker_core::node::role::MasterAddress;
 use broker_core::node::settings::{DLedgerConfig, name_of};
-use broker_raft::entry::{EntryLog as _, HardState, Membership, MembershipChange, RecoveryState};
-use broker_raft::gate::ProposalGate;
+use broker_raft::entry::{
+    HardState, Membership, RaftEntryLog as _, RaftMemberRecoveryState, RaftMembershipChange,
+};
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
-    CommitWatermark, LeaderIneligibility, RaftMember, RaftMemberError, RaftOutput,
+    LeaderIneligibility, RaftCommitWatermark, RaftMember, RaftMemberError, RaftOutput,
     RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS,
 };
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use store::MessageStore;
 
-use super::health::{DriverWatchdog, LogCapacityMonitor, LogHealthSample};
+use super::health::{CommitLogCapacityMonitor, CommitLogHealthSample, RaftDriverWatchdog};
 use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
 use super::metadata::{self, CommittedMetadataEntry, ReplicatedMetadata};
-use super::peers::PeerIdentities;
-use super::transport::{InboundPeerMessage, PeerIdentity, PeerTransport, TransportHandler};
+use super::peers::RaftPeerIdentities;
+use super::transport::{
+    InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportHandler,
+};
 
 /// Limit of bytes that are appended and not committed; further sends are answered SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
@@ -49,36 +53,42 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// have registered itself as master, and a 4.x name server accepts that.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 
-type ReplySender<T> = mpsc::SyncSender<T>;
+type RaftDriverReplySender<T> = mpsc::SyncSender<T>;
 
-enum DriverEvent {
-    Message(InboundPeerMessage),
+enum RaftDriverEvent {
+    Message(InboundRaftMessage),
     Lost(u64),
     TransportFailed,
     Retire,
-    Transfer(Option<u64>, ReplySender<Result<(), RaftRequestError>>),
-    Change(MembershipChange, ReplySender<Result<(), RaftRequestError>>),
+    Transfer(
+        Option<u64>,
+        RaftDriverReplySender<Result<(), RaftRequestError>>,
+    ),
+    Change(
+        RaftMembershipChange,
+        RaftDriverReplySender<Result<(), RaftRequestError>>,
+    ),
     Stop,
 }
 
 #[derive(Default)]
-struct DriverInbox {
-    events: Mutex<DriverEventQueue>,
+struct RaftDriverInbox {
+    events: Mutex<RaftDriverEventQueue>,
     came: Condvar,
 }
 
 /// Messages to the group's thread. The transport limits the bytes of each member's messages; other
 /// events are rare.
 #[derive(Default)]
-struct DriverEventQueue {
-    queue: VecDeque<DriverEvent>,
+struct RaftDriverEventQueue {
+    queue: VecDeque<RaftDriverEvent>,
     poked: bool,
     /// The thread has ended, and nothing takes events any more.
     closed: bool,
 }
 
-impl DriverInbox {
-    fn push(&self, event: DriverEvent) {
+impl RaftDriverInbox {
+    fn push(&self, event: RaftDriverEvent) {
         let mut events = self.events.lock();
         if events.closed {
             return;
@@ -101,7 +111,7 @@ impl DriverInbox {
         events.queue.clear();
     }
 
-    fn take(&self, until: Instant) -> VecDeque<DriverEvent> {
+    fn take(&self, until: Instant) -> VecDeque<RaftDriverEvent> {
         let mut events = self.events.lock();
         while events.queue.is_empty() && !events.poked {
             if self.came.wait_until(&mut events, until).timed_out() {
@@ -113,25 +123,25 @@ impl DriverInbox {
     }
 }
 
-struct PeerReceiver {
-    inbox: Arc<DriverInbox>,
-    peers: Arc<PeerIdentities>,
+struct RaftMessageReceiver {
+    inbox: Arc<RaftDriverInbox>,
+    peers: Arc<RaftPeerIdentities>,
 }
 
-impl TransportHandler for PeerReceiver {
-    fn on_message(&self, delivery: InboundPeerMessage) {
-        self.inbox.push(DriverEvent::Message(delivery));
+impl RaftTransportHandler for RaftMessageReceiver {
+    fn on_message(&self, delivery: InboundRaftMessage) {
+        self.inbox.push(RaftDriverEvent::Message(delivery));
     }
 
     fn on_peer_lost(&self, id: u64) {
-        self.inbox.push(DriverEvent::Lost(id));
+        self.inbox.push(RaftDriverEvent::Lost(id));
     }
 
     fn on_failure(&self) {
-        self.inbox.push(DriverEvent::TransportFailed);
+        self.inbox.push(RaftDriverEvent::TransportFailed);
     }
 
-    fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
+    fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String> {
         self.peers.record_handshake(caller)?;
         // The greeting may contain the leader's main address, which the group's thread may be
         // waiting for.
@@ -143,11 +153,11 @@ impl TransportHandler for PeerReceiver {
 /// The broker's handle on its dledger group.
 pub struct DLedgerHandle {
     config: DLedgerConfig,
-    inbox: Arc<DriverInbox>,
+    inbox: Arc<RaftDriverInbox>,
     status: Arc<Mutex<Option<RaftStatus>>>,
     failure: Arc<Mutex<Option<String>>>,
-    pulse: Arc<DriverWatchdog>,
-    peers: Arc<PeerIdentities>,
+    pulse: Arc<RaftDriverWatchdog>,
+    peers: Arc<RaftPeerIdentities>,
     store: Arc<MessageStore>,
     tables: Arc<ReplicatedMetadata>,
     threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
@@ -203,8 +213,8 @@ impl DLedgerHandle {
         let store = Arc::clone(&broker.store);
         let flushed =
             broker.node.settings.raw.flush_disk_type == config::broker::FlushDiskType::SyncFlush;
-        let inbox = Arc::new(DriverInbox::default());
-        let gate = Arc::new(ProposalGate::new(MAX_UNCOMMITTED_BYTES));
+        let inbox = Arc::new(RaftDriverInbox::default());
+        let gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED_BYTES));
         let waker = Arc::clone(&inbox);
         store.set_frame_append_hook(Arc::new(RaftFrameStamper {
             gate: Arc::clone(&gate),
@@ -250,18 +260,18 @@ impl DLedgerHandle {
         tables.replay(broker, &told).map_err(io::Error::other)?;
         let waker = Arc::clone(&inbox);
         tables.start(broker, Arc::new(move || waker.wake()))?;
-        let identity = PeerIdentity {
+        let identity = RaftPeerIdentity {
             id: config.id,
             group: config.group.clone(),
             address: broker.node.address_for_brokers(),
             segment_size: store.segment_size(),
             sync_flush: flushed,
         };
-        let peers = Arc::new(PeerIdentities::new(identity.clone()));
-        let transport = PeerTransport::start(
+        let peers = Arc::new(RaftPeerIdentities::new(identity.clone()));
+        let transport = RaftPeerTransport::start(
             identity,
             prepared.listener,
-            Arc::new(PeerReceiver {
+            Arc::new(RaftMessageReceiver {
                 inbox: Arc::clone(&inbox),
                 peers: Arc::clone(&peers),
             }),
@@ -271,7 +281,7 @@ impl DLedgerHandle {
         let thorough = broker.node.settings.raw.flush_commit_log_thorough_interval;
         let flush_due_after = Duration::from_millis(u64::try_from(thorough).unwrap_or(0));
         let failure = Arc::new(Mutex::new(None));
-        let pulse = Arc::new(DriverWatchdog::new());
+        let pulse = Arc::new(RaftDriverWatchdog::new());
         let mut driver = RaftDriver {
             broker: Arc::downgrade(broker),
             store: Arc::clone(&store),
@@ -279,7 +289,7 @@ impl DLedgerHandle {
             status: Arc::clone(&status),
             tables: Arc::clone(&tables),
             to_apply: VecDeque::new(),
-            commit: CommitWatermark::default(),
+            commit: RaftCommitWatermark::default(),
             committed,
             peers: Arc::clone(&peers),
             configured: config.peers.clone(),
@@ -287,7 +297,7 @@ impl DLedgerHandle {
             id: config.id,
             member,
             pulse: Arc::clone(&pulse),
-            room: LogCapacityMonitor::new(flush_due_after, Instant::now()),
+            room: CommitLogCapacityMonitor::new(flush_due_after, Instant::now()),
             unfit: None,
             leads: None,
             active: BTreeSet::new(),
@@ -338,7 +348,7 @@ impl DLedgerHandle {
         })
     }
 
-    fn ask<T>(&self, event: impl FnOnce(ReplySender<T>) -> DriverEvent) -> Option<T> {
+    fn ask<T>(&self, event: impl FnOnce(RaftDriverReplySender<T>) -> RaftDriverEvent) -> Option<T> {
         let (response, answered) = mpsc::sync_channel(1);
         self.inbox.push(event(response));
         answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
@@ -347,13 +357,13 @@ impl DLedgerHandle {
     /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is
     /// `None`.
     pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftRequestError> {
-        self.ask(|response| DriverEvent::Transfer(to, response))
+        self.ask(|response| RaftDriverEvent::Transfer(to, response))
             .unwrap_or(Err(RaftRequestError::Busy))
     }
 
     /// Asks for one membership change.
-    pub fn change(&self, change: MembershipChange) -> Result<(), RaftRequestError> {
-        self.ask(|response| DriverEvent::Change(change, response))
+    pub fn change(&self, change: RaftMembershipChange) -> Result<(), RaftRequestError> {
+        self.ask(|response| RaftDriverEvent::Change(change, response))
             .unwrap_or(Err(RaftRequestError::Busy))
     }
 
@@ -396,7 +406,7 @@ impl DLedgerHandle {
             let (matched, active, sure, may_lead) = match seen {
                 Some(m) => (m.matched, m.active, m.recovered, m.fit),
                 None if id == status.id => {
-                    let sure = status.standing == RecoveryState::Recovered;
+                    let sure = status.standing == RaftMemberRecoveryState::Recovered;
                     (status.persisted, true, sure, status.unfit.is_none())
                 }
                 None => (0, false, false, false),
@@ -450,7 +460,7 @@ impl DLedgerHandle {
                     ))
                 }
                 (RaftRole::Removed, _) => Err("this member was removed from its group".to_owned()),
-                (_, RecoveryState::Recovered) => Ok(()),
+                (_, RaftMemberRecoveryState::Recovered) => Ok(()),
                 (..) => Err("this member has not caught up with its group".to_owned()),
             },
         }
@@ -460,7 +470,7 @@ impl DLedgerHandle {
     /// transfers the leadership so that the others need no election. Blocks until that is done or
     /// its limit has passed.
     pub fn retire(&self) {
-        self.inbox.push(DriverEvent::Retire);
+        self.inbox.push(RaftDriverEvent::Retire);
         let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
         let alone = |s: &RaftStatus| s.conf.voters.len() < 2;
         let until = Instant::now() + LEADER_TRANSFER_TIMEOUT;
@@ -476,7 +486,7 @@ impl DLedgerHandle {
     /// Ends the threads of the group and waits for them. Blocks.
     pub fn stop(&self) {
         let threads = std::mem::take(&mut *self.threads.lock());
-        self.inbox.push(DriverEvent::Stop);
+        self.inbox.push(RaftDriverEvent::Stop);
         for thread in threads {
             let _ = thread.join();
         }
@@ -493,7 +503,7 @@ fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> 
         term: last.term,
         vote: 0,
         commit: last.index,
-        standing: RecoveryState::Empty,
+        standing: RaftMemberRecoveryState::Empty,
         session: 0,
         confs: vec![(0, conf.clone())],
     })
@@ -502,7 +512,7 @@ fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> 
 /// While the group's thread hangs, the others elect another leader. So this broker must not stay
 /// master, above all not at the name servers. This runs on a thread of its own, because a disk that
 /// hangs may block any other thread.
-fn watch(pulse: &DriverWatchdog, broker: &BrokerState) {
+fn watch(pulse: &RaftDriverWatchdog, broker: &BrokerState) {
     if !pulse.is_stalled() {
         return;
     }
@@ -528,24 +538,24 @@ fn become_undecided(broker: &BrokerState) {
 struct RaftDriver {
     broker: Weak<BrokerState>,
     store: Arc<MessageStore>,
-    inbox: Arc<DriverInbox>,
+    inbox: Arc<RaftDriverInbox>,
     status: Arc<Mutex<Option<RaftStatus>>>,
     tables: Arc<ReplicatedMetadata>,
     /// Committed changes of topics and groups that are not applied yet. Clients see nothing behind
     /// the first of them.
     to_apply: VecDeque<CommittedMetadataEntry>,
     /// The end of the committed part of the log.
-    commit: CommitWatermark,
+    commit: RaftCommitWatermark,
     /// The position up to which clients see the log.
     committed: Arc<AtomicU64>,
-    peers: Arc<PeerIdentities>,
+    peers: Arc<RaftPeerIdentities>,
     /// `dLegerPeers`: addresses of members whose address is not in the log.
     configured: BTreeMap<u64, String>,
-    transport: PeerTransport,
+    transport: RaftPeerTransport,
     id: u64,
     member: RaftMember<RaftCommitLog, RaftStateFile>,
-    pulse: Arc<DriverWatchdog>,
-    room: LogCapacityMonitor,
+    pulse: Arc<RaftDriverWatchdog>,
+    room: CommitLogCapacityMonitor,
     /// Why this member must not lead, as last logged.
     unfit: Option<LeaderIneligibility>,
     /// The term in which this member leads, and whether the broker has become master for it.
@@ -570,25 +580,25 @@ impl RaftDriver {
             let events = self.inbox.take(next);
             for event in events {
                 match event {
-                    DriverEvent::Message(m) => self.member.step(m.message, &m.frames)?,
-                    DriverEvent::Lost(id) => self.member.peer_lost(id),
-                    DriverEvent::TransportFailed => {
+                    RaftDriverEvent::Message(m) => self.member.step(m.message, &m.frames)?,
+                    RaftDriverEvent::Lost(id) => self.member.peer_lost(id),
+                    RaftDriverEvent::TransportFailed => {
                         let why = "the connections to the other members panicked; see the log";
                         return Err(RaftMemberError::State(why));
                     }
-                    DriverEvent::Retire => self.member.retire()?,
-                    DriverEvent::Transfer(to, response) => {
+                    RaftDriverEvent::Retire => self.member.retire()?,
+                    RaftDriverEvent::Transfer(to, response) => {
                         let to = to.or_else(|| self.member.successor());
                         let done = to.map_or(Err(RaftRequestError::NotLeader), |to| {
                             self.member.transfer(to)
                         });
                         let _ = response.send(done);
                     }
-                    DriverEvent::Change(change, response) => {
+                    RaftDriverEvent::Change(change, response) => {
                         let done = self.member.propose(change)?.map(|_| ());
                         let _ = response.send(done);
                     }
-                    DriverEvent::Stop => return Ok(()),
+                    RaftDriverEvent::Stop => return Ok(()),
                 }
                 self.process_output()?;
             }
@@ -820,7 +830,7 @@ impl RaftDriver {
     fn look_at_disk(&mut self) {
         let room = self
             .room
-            .accepts_appends(LogHealthSample::of(&self.store), Instant::now());
+            .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
         self.member.set_has_space(room);
         let unfit = self.member.ineligibility();
         if unfit == std::mem::replace(&mut self.unfit, unfit) {
@@ -851,7 +861,7 @@ impl RaftDriver {
         };
         self.leads = Some((term, true));
         broker.correct_offsets();
-        broker.node.role.set(role::RoleState {
+        broker.node.role.set(role::ReplicaRoleState {
             role: role::ReplicaRole::Master,
             broker_id: 0,
             sync: true,
@@ -907,7 +917,7 @@ impl RaftDriver {
     fn promote(&mut self, status: &RaftStatus) -> Result<(), RaftMemberError> {
         for learner in status.members.iter().filter(|m| !m.voter) {
             let id = learner.id;
-            match self.member.propose(MembershipChange::Promote { id })? {
+            match self.member.propose(RaftMembershipChange::Promote { id })? {
                 Ok(index) => {
                     tracing::info!(member = name_of(id), index, "a learner became a voter")
                 }

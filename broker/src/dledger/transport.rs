@@ -3,8 +3,8 @@
 //! wait behind them.
 //!
 //! A connection begins with a greeting (`greeting`). Messages follow: `length of the message (4)`,
-//! `length of its frames (4)`, the message ([`PeerMessage::encode`]), its frames. An invalid or too
-//! long message closes the connection. Messages may get lost; Raft does not need more.
+//! `length of its frames (4)`, the message ([`RaftPeerMessage::encode`]), its frames. An invalid or
+//! too long message closes the connection. Messages may get lost; Raft does not need more.
 //!
 //! The transport has one thread of its own, which never waits for the group's thread. Instead, each
 //! member has a limit of bytes that were received and not handled yet. When a member has reached
@@ -17,7 +17,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker_raft::message::{MAX_ENCODED, MAX_FRAMES, PeerMessage};
+use broker_raft::message::{MAX_ENCODED, MAX_FRAMES, RaftPeerMessage};
 use parking_lot::Mutex;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
@@ -30,8 +30,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-pub use super::handshake::PeerIdentity;
-use super::handshake::{self, PeerChannelKind};
+pub use super::handshake::RaftPeerIdentity;
+use super::handshake::{self, RaftChannelKind};
 
 /// Limit for opening a connection; then it is tried again.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,39 +74,39 @@ const ENVELOPE: usize = 512;
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Gets messages and events on the transport's thread, so its methods must not wait.
-pub trait TransportHandler: Send + Sync + 'static {
+pub trait RaftTransportHandler: Send + Sync + 'static {
     /// A message arrived. It counts against its sender's limit until it is dropped.
-    fn on_message(&self, delivery: InboundPeerMessage);
+    fn on_message(&self, delivery: InboundRaftMessage);
     /// A connection to or from a member was lost, and there is no newer one.
     fn on_peer_lost(&self, id: u64);
     /// A member sent its greeting. An error says why its connection is refused.
-    fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String>;
+    fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String>;
     /// A task of the transport panicked. From now on members may be unreachable.
     fn on_failure(&self);
 }
 
 /// A message with the frames of its entries. It counts against its sender's limit while it exists.
-pub struct InboundPeerMessage {
+pub struct InboundRaftMessage {
     /// The message.
-    pub message: PeerMessage,
+    pub message: RaftPeerMessage,
     /// The frames of its entries, one after the other.
     pub frames: Vec<u8>,
     _room: OwnedSemaphorePermit,
 }
 
 /// Messages that wait to be sent on one connection.
-struct PeerOutbox {
+struct RaftPeerOutbox {
     limit: usize,
     queue: Mutex<(VecDeque<Vec<u8>>, usize)>,
     filled: Notify,
 }
 
-impl PeerOutbox {
-    fn new(lane: PeerChannelKind) -> Self {
+impl RaftPeerOutbox {
+    fn new(lane: RaftChannelKind) -> Self {
         Self {
             limit: match lane {
-                PeerChannelKind::Words => CONTROL_OUTBOX_BYTES,
-                PeerChannelKind::Entries => ENTRY_OUTBOX_BYTES,
+                RaftChannelKind::Words => CONTROL_OUTBOX_BYTES,
+                RaftChannelKind::Entries => ENTRY_OUTBOX_BYTES,
             },
             queue: Mutex::default(),
             filled: Notify::new(),
@@ -150,31 +150,31 @@ impl PeerOutbox {
     }
 }
 
-struct OutboundPeer {
+struct OutboundRaftPeer {
     address: String,
-    outboxes: [Arc<PeerOutbox>; PeerChannelKind::ALL.len()],
+    outboxes: [Arc<RaftPeerOutbox>; RaftChannelKind::ALL.len()],
     stop: CancellationToken,
 }
 
 /// The connections between this member and the others.
-pub struct PeerTransport {
+pub struct RaftPeerTransport {
     handle: tokio::runtime::Handle,
-    identity: PeerIdentity,
+    identity: RaftPeerIdentity,
     resolver: HostResolver,
     tls: Arc<TlsContext>,
-    receiver: Arc<dyn TransportHandler>,
-    peers: Mutex<BTreeMap<u64, OutboundPeer>>,
-    callers: Arc<Mutex<InboundConnections>>,
+    receiver: Arc<dyn RaftTransportHandler>,
+    peers: Mutex<BTreeMap<u64, OutboundRaftPeer>>,
+    callers: Arc<Mutex<InboundRaftConnections>>,
     stop: CancellationToken,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
-impl PeerTransport {
+impl RaftPeerTransport {
     /// Starts to listen.
     pub fn start(
-        identity: PeerIdentity,
+        identity: RaftPeerIdentity,
         listener: std::net::TcpListener,
-        receiver: Arc<dyn TransportHandler>,
+        receiver: Arc<dyn RaftTransportHandler>,
         tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -187,8 +187,8 @@ impl PeerTransport {
             let _inside = runtime.enter();
             TcpListener::from_std(listener)?
         };
-        let callers = Arc::<Mutex<InboundConnections>>::default();
-        let door = Arc::new(PeerAcceptor {
+        let callers = Arc::<Mutex<InboundRaftConnections>>::default();
+        let door = Arc::new(RaftConnectionAcceptor {
             identity: identity.clone(),
             receiver: Arc::clone(&receiver),
             callers: Arc::clone(&callers),
@@ -234,8 +234,8 @@ impl PeerTransport {
                 continue;
             }
             let stop = self.stop.child_token();
-            let outboxes = PeerChannelKind::ALL.map(|lane| {
-                let outbox = Arc::new(PeerOutbox::new(lane));
+            let outboxes = RaftChannelKind::ALL.map(|lane| {
+                let outbox = Arc::new(RaftPeerOutbox::new(lane));
                 let calling = connect_loop(
                     id,
                     address.clone(),
@@ -258,7 +258,7 @@ impl PeerTransport {
             });
             peers.insert(
                 id,
-                OutboundPeer {
+                OutboundRaftPeer {
                     address: address.clone(),
                     outboxes,
                     stop,
@@ -272,14 +272,14 @@ impl PeerTransport {
     /// is unknown.
     pub fn send(
         &self,
-        message: &PeerMessage,
+        message: &RaftPeerMessage,
         frames: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<bool> {
         let outbox = {
             let peers = self.peers.lock();
             match peers.get(&message.to) {
                 Some(peer) => {
-                    Arc::clone(&peer.outboxes[PeerChannelKind::of(message.kind) as usize])
+                    Arc::clone(&peer.outboxes[RaftChannelKind::of(message.kind) as usize])
                 }
                 None => return Ok(false),
             }
@@ -315,9 +315,9 @@ async fn connect_loop(
     address: String,
     greeting: Vec<u8>,
     (resolver, tls): (HostResolver, Arc<TlsContext>),
-    outbox: Arc<PeerOutbox>,
-    receiver: Arc<dyn TransportHandler>,
-    lane: PeerChannelKind,
+    outbox: Arc<RaftPeerOutbox>,
+    receiver: Arc<dyn RaftTransportHandler>,
+    lane: RaftChannelKind,
 ) {
     let (mut outage, mut tried) = (LogThrottle::default(), Instant::now());
     loop {
@@ -325,7 +325,7 @@ async fn connect_loop(
         if let Err(error) = &connected
             // Only one of the two connections logs this. It is not logged at once, because the
             // members of a group start one after the other.
-            && matches!(lane, PeerChannelKind::Words)
+            && matches!(lane, RaftChannelKind::Words)
             && tried.elapsed() >= ABSENT_AFTER
             && outage.record_failure(Instant::now(), error)
         {
@@ -410,7 +410,7 @@ async fn write(stream: &mut MaybeTlsStream, mut bytes: &[u8]) -> bool {
 
 /// Sends the messages of the outbox until the connection breaks. The other side sends nothing here,
 /// so a successful read means that it closed the connection.
-async fn send_loop(stream: &mut MaybeTlsStream, outbox: &PeerOutbox) {
+async fn send_loop(stream: &mut MaybeTlsStream, outbox: &RaftPeerOutbox) {
     let mut nothing = [0];
     loop {
         match outbox.pop() {
@@ -432,7 +432,7 @@ async fn send_loop(stream: &mut MaybeTlsStream, outbox: &PeerOutbox) {
 }
 
 /// A connection that another program opened. A later one has a higher number.
-struct InboundConnection {
+struct InboundRaftConnection {
     number: u64,
     stop: CancellationToken,
 }
@@ -440,30 +440,30 @@ struct InboundConnection {
 /// Accepted connections: for each member the newest one for each purpose, and a few of unknown
 /// programs.
 #[derive(Default)]
-struct InboundConnections {
+struct InboundRaftConnections {
     newest: u64,
     known: BTreeSet<u64>,
     /// Connections without a greeting, oldest first.
-    ungreeted: VecDeque<InboundConnection>,
-    greeted: BTreeMap<(u64, PeerChannelKind), InboundConnection>,
+    ungreeted: VecDeque<InboundRaftConnection>,
+    greeted: BTreeMap<(u64, RaftChannelKind), InboundRaftConnection>,
     /// Limits of the members. They outlive the connections, because messages of an old connection
     /// may not be handled yet.
-    rooms: BTreeMap<(u64, PeerChannelKind), ReceiveBudget>,
+    rooms: BTreeMap<(u64, RaftChannelKind), RaftPeerReceiveBudget>,
 }
 
 /// Bytes of one member's messages that may still be received.
-type ReceiveBudget = Arc<Semaphore>;
+type RaftPeerReceiveBudget = Arc<Semaphore>;
 /// All unknown ids share one limit.
 const UNKNOWN_PEER_ID: u64 = 0;
 
-impl InboundConnections {
+impl InboundRaftConnections {
     fn know(&mut self, ids: BTreeSet<u64>) {
         self.rooms
             .retain(|(id, _), _| *id == UNKNOWN_PEER_ID || ids.contains(id));
         self.known = ids;
     }
 
-    fn came(&mut self, stop: &CancellationToken) -> InboundConnection {
+    fn came(&mut self, stop: &CancellationToken) -> InboundRaftConnection {
         self.newest += 1;
         if self.ungreeted.len() >= MAX_PENDING_HANDSHAKES
             && let Some(oldest) = self.ungreeted.pop_front()
@@ -471,11 +471,11 @@ impl InboundConnections {
             oldest.stop.cancel();
         }
         let (number, stop) = (self.newest, stop.child_token());
-        self.ungreeted.push_back(InboundConnection {
+        self.ungreeted.push_back(InboundRaftConnection {
             number,
             stop: stop.clone(),
         });
-        InboundConnection { number, stop }
+        InboundRaftConnection { number, stop }
     }
 
     /// Registers a connection after its greeting and returns the limit for its messages. `None` if
@@ -484,8 +484,8 @@ impl InboundConnections {
         &mut self,
         number: u64,
         id: u64,
-        lane: PeerChannelKind,
-    ) -> Option<ReceiveBudget> {
+        lane: RaftChannelKind,
+    ) -> Option<RaftPeerReceiveBudget> {
         let at = self.ungreeted.iter().position(|c| c.number == number)?;
         let caller = self.ungreeted.remove(at)?;
         let key = (id, lane);
@@ -530,10 +530,10 @@ impl InboundConnections {
     }
 }
 
-fn room_of(lane: PeerChannelKind) -> usize {
+fn room_of(lane: RaftChannelKind) -> usize {
     match lane {
-        PeerChannelKind::Words => CONTROL_RECEIVE_BYTES,
-        PeerChannelKind::Entries => ENTRY_RECEIVE_BYTES,
+        RaftChannelKind::Words => CONTROL_RECEIVE_BYTES,
+        RaftChannelKind::Entries => ENTRY_RECEIVE_BYTES,
     }
 }
 
@@ -557,15 +557,15 @@ impl WarningThrottle {
 }
 
 /// What every accepted connection needs.
-struct PeerAcceptor {
-    identity: PeerIdentity,
-    receiver: Arc<dyn TransportHandler>,
-    callers: Arc<Mutex<InboundConnections>>,
+struct RaftConnectionAcceptor {
+    identity: RaftPeerIdentity,
+    receiver: Arc<dyn RaftTransportHandler>,
+    callers: Arc<Mutex<InboundRaftConnections>>,
     complaints: WarningThrottle,
     tls: Arc<TlsContext>,
 }
 
-impl PeerAcceptor {
+impl RaftConnectionAcceptor {
     fn complain(&self, peer: Option<SocketAddr>, why: &str) {
         if let Some(kept_back) = self.complaints.due() {
             let peer = peer.map(|p| p.to_string()).unwrap_or_default();
@@ -578,7 +578,7 @@ impl PeerAcceptor {
     }
 }
 
-async fn accept(listener: TcpListener, door: Arc<PeerAcceptor>, stop: CancellationToken) {
+async fn accept(listener: TcpListener, door: Arc<RaftConnectionAcceptor>, stop: CancellationToken) {
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -602,10 +602,10 @@ async fn accept(listener: TcpListener, door: Arc<PeerAcceptor>, stop: Cancellati
             let lost = door.callers.lock().remove(caller.number);
             match ended {
                 Ok(()) => {}
-                Err(DisconnectReason::Broken(error)) => {
+                Err(RaftPeerDisconnectReason::Broken(error)) => {
                     tracing::debug!(%peer, %error, "a member's connection ended")
                 }
-                Err(DisconnectReason::Wrong(why)) => door.complain(Some(peer), &why),
+                Err(RaftPeerDisconnectReason::Wrong(why)) => door.complain(Some(peer), &why),
             }
             if let Some(id) = lost {
                 door.receiver.on_peer_lost(id);
@@ -615,32 +615,32 @@ async fn accept(listener: TcpListener, door: Arc<PeerAcceptor>, stop: Cancellati
     }
 }
 
-async fn tell_panic(task: JoinHandle<()>, told: Arc<dyn TransportHandler>) {
+async fn tell_panic(task: JoinHandle<()>, told: Arc<dyn RaftTransportHandler>) {
     if task.await.is_err_and(|error| error.is_panic()) {
         told.on_failure();
     }
 }
 
 /// Why an accepted connection ended.
-enum DisconnectReason {
+enum RaftPeerDisconnectReason {
     Broken(io::Error),
     /// It did not follow the protocol.
     Wrong(String),
 }
 
-impl From<io::Error> for DisconnectReason {
+impl From<io::Error> for RaftPeerDisconnectReason {
     fn from(error: io::Error) -> Self {
         Self::Broken(error)
     }
 }
 
-fn wrong(why: impl Into<String>) -> DisconnectReason {
-    DisconnectReason::Wrong(why.into())
+fn wrong(why: impl Into<String>) -> RaftPeerDisconnectReason {
+    RaftPeerDisconnectReason::Wrong(why.into())
 }
 
 async fn greeting(
     stream: &mut BufReader<MaybeTlsStream>,
-) -> Result<(PeerIdentity, PeerChannelKind), DisconnectReason> {
+) -> Result<(RaftPeerIdentity, RaftChannelKind), RaftPeerDisconnectReason> {
     let mut head = [0; handshake::HEAD];
     stream.read_exact(&mut head).await?;
     let length = handshake::length(head).map_err(wrong)?;
@@ -651,16 +651,16 @@ async fn greeting(
 
 async fn listen(
     stream: TcpStream,
-    door: &PeerAcceptor,
+    door: &RaftConnectionAcceptor,
     number: u64,
-) -> Result<(), DisconnectReason> {
+) -> Result<(), RaftPeerDisconnectReason> {
     enable_keepalive(&stream);
     let greeted = async {
         let stream = door.tls.accept_peer_or_log(stream).await;
         let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
         let greeting = greeting(&mut stream).await?;
-        Ok::<_, DisconnectReason>((stream, greeting))
+        Ok::<_, RaftPeerDisconnectReason>((stream, greeting))
     };
     let (mut stream, (caller, lane)) = timeout(HANDSHAKE_TIMEOUT, greeted)
         .await
@@ -676,7 +676,7 @@ async fn listen(
     }
     door.receiver
         .on_handshake(&caller)
-        .map_err(DisconnectReason::Wrong)?;
+        .map_err(RaftPeerDisconnectReason::Wrong)?;
     let room = door
         .callers
         .lock()
@@ -708,18 +708,18 @@ async fn bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Resu
 async fn messages(
     stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
-    lane: PeerChannelKind,
-    room: &ReceiveBudget,
-    receiver: &dyn TransportHandler,
-) -> Result<(), DisconnectReason> {
+    lane: RaftChannelKind,
+    room: &RaftPeerReceiveBudget,
+    receiver: &dyn RaftTransportHandler,
+) -> Result<(), RaftPeerDisconnectReason> {
     let none = || {
         wrong(format!(
             "the member with the id {id} sent an invalid message"
         ))
     };
     let most = match lane {
-        PeerChannelKind::Words => 0,
-        PeerChannelKind::Entries => MAX_FRAMES,
+        RaftChannelKind::Words => 0,
+        RaftChannelKind::Entries => MAX_FRAMES,
     };
     loop {
         // A member may send nothing for a long time.
@@ -734,12 +734,12 @@ async fn messages(
             .acquire_many_owned(weight as u32)
             .await
             .map_err(io::Error::other)?;
-        let message = PeerMessage::decode(&bytes(stream, length).await?)
+        let message = RaftPeerMessage::decode(&bytes(stream, length).await?)
             .filter(|m| m.from == id && m.frames_len() == u64::from(frames))
-            .filter(|m| PeerChannelKind::of(m.kind) == lane)
+            .filter(|m| RaftChannelKind::of(m.kind) == lane)
             .ok_or_else(none)?;
         let frames = bytes(stream, frames as usize).await?;
-        receiver.on_message(InboundPeerMessage {
+        receiver.on_message(InboundRaftMessage {
             message,
             frames,
             _room: room,
@@ -753,8 +753,8 @@ mod tests {
     use std::net::{Shutdown, TcpListener as StdListener, TcpStream as StdStream};
     use std::sync::mpsc;
 
-    use broker_raft::entry::{EntryDescriptor, RaftEntryKind};
-    use broker_raft::message::PeerMessageType;
+    use broker_raft::entry::{RaftEntryDescriptor, RaftEntryKind};
+    use broker_raft::message::RaftPeerMessageType;
 
     use super::*;
 
@@ -762,7 +762,7 @@ mod tests {
 
     #[derive(Debug, PartialEq, Eq)]
     enum RecordedEvent {
-        Message(u64, PeerMessageType),
+        Message(u64, RaftPeerMessageType),
         Lost(u64),
         Greeted(u64),
         Failed,
@@ -775,12 +775,12 @@ mod tests {
     struct RecordingHandler {
         heard: mpsc::Sender<RecordedEvent>,
         never_done_with: Option<u64>,
-        kept: Mutex<Vec<InboundPeerMessage>>,
+        kept: Mutex<Vec<InboundRaftMessage>>,
         refused: Option<u64>,
     }
 
-    impl TransportHandler for RecordingHandler {
-        fn on_message(&self, delivery: InboundPeerMessage) {
+    impl RaftTransportHandler for RecordingHandler {
+        fn on_message(&self, delivery: InboundRaftMessage) {
             let m = &delivery.message;
             let _ = self.heard.send(RecordedEvent::Message(m.from, m.kind));
             if self.never_done_with == Some(m.from) {
@@ -792,7 +792,7 @@ mod tests {
             let _ = self.heard.send(RecordedEvent::Lost(id));
         }
 
-        fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
+        fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String> {
             assert_ne!(caller.id, UNBEARABLE, "a panic that the test wants");
             if self.refused == Some(caller.id) {
                 return Err("its segments have another size".into());
@@ -806,8 +806,8 @@ mod tests {
         }
     }
 
-    fn identity(id: u64) -> PeerIdentity {
-        PeerIdentity {
+    fn identity(id: u64) -> RaftPeerIdentity {
+        RaftPeerIdentity {
             id,
             group: "group".into(),
             address: format!("10.0.0.{id}:10911"),
@@ -817,7 +817,7 @@ mod tests {
     }
 
     struct TestPeer {
-        transport: PeerTransport,
+        transport: RaftPeerTransport,
         ears: Arc<RecordingHandler>,
         heard: mpsc::Receiver<RecordedEvent>,
         port: String,
@@ -839,9 +839,10 @@ mod tests {
             kept: Mutex::default(),
             refused,
         });
-        let receiver: Arc<dyn TransportHandler> = Arc::<RecordingHandler>::clone(&ears);
+        let receiver: Arc<dyn RaftTransportHandler> = Arc::<RecordingHandler>::clone(&ears);
         let transport =
-            PeerTransport::start(identity(id), listener, receiver, TlsContext::disabled()).unwrap();
+            RaftPeerTransport::start(identity(id), listener, receiver, TlsContext::disabled())
+                .unwrap();
         TestPeer {
             transport,
             ears,
@@ -870,20 +871,20 @@ mod tests {
     #[test]
     fn a_panic_is_told() {
         let one = member(1, None, None).knows(&[UNBEARABLE]);
-        greet(&mut open(&one), UNBEARABLE, PeerChannelKind::Words);
+        greet(&mut open(&one), UNBEARABLE, RaftChannelKind::Words);
         one.hears(&RecordedEvent::Failed);
     }
 
-    fn word(from: u64, to: u64) -> PeerMessage {
-        let mut m = PeerMessage::new(PeerMessageType::Heartbeat, from, to);
+    fn word(from: u64, to: u64) -> RaftPeerMessage {
+        let mut m = RaftPeerMessage::new(RaftPeerMessageType::Heartbeat, from, to);
         m.term = 1;
         m
     }
 
-    fn entries(from: u64, to: u64, bytes: u32) -> PeerMessage {
-        let mut m = PeerMessage::new(PeerMessageType::Append, from, to);
+    fn entries(from: u64, to: u64, bytes: u32) -> RaftPeerMessage {
+        let mut m = RaftPeerMessage::new(RaftPeerMessageType::Append, from, to);
         m.term = 1;
-        m.entries.push(EntryDescriptor {
+        m.entries.push(RaftEntryDescriptor {
             index: 1,
             term: 1,
             position: 0,
@@ -893,7 +894,7 @@ mod tests {
         m
     }
 
-    fn send(from: &TestPeer, m: &PeerMessage) -> bool {
+    fn send(from: &TestPeer, m: &RaftPeerMessage) -> bool {
         let frames = |out: &mut Vec<u8>| {
             out.resize(out.len() + m.frames_len() as usize, 7);
             Ok(())
@@ -908,12 +909,12 @@ mod tests {
         stream
     }
 
-    fn greet(stream: &mut StdStream, id: u64, lane: PeerChannelKind) {
+    fn greet(stream: &mut StdStream, id: u64, lane: RaftChannelKind) {
         let bytes = handshake::encode(&identity(id), lane);
         stream.write_all(&bytes).unwrap();
     }
 
-    fn say(stream: &mut StdStream, m: &PeerMessage) {
+    fn say(stream: &mut StdStream, m: &RaftPeerMessage) {
         let mut bytes = Vec::new();
         m.encode(&mut bytes);
         let mut out = (bytes.len() as u32).to_be_bytes().to_vec();
@@ -968,12 +969,12 @@ mod tests {
         // Messages arrive again once there is room.
         while one.heard.try_recv().is_ok() {}
         one.ears.kept.lock().clear();
-        one.hears(&RecordedEvent::Message(2, PeerMessageType::Append));
+        one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Append));
     }
 
     /// Repeats a message until it arrives, because messages sent before the connection exists are
     /// dropped.
-    fn reaches(from: &TestPeer, m: &PeerMessage, to: &TestPeer) {
+    fn reaches(from: &TestPeer, m: &RaftPeerMessage, to: &TestPeer) {
         let until = Instant::now() + LIMIT;
         let wanted = RecordedEvent::Message(m.from, m.kind);
         loop {
@@ -991,29 +992,29 @@ mod tests {
     fn a_newer_connection_takes_the_place_of_the_older_and_nobody_is_lost() {
         let one = member(1, None, None).knows(&[2]);
         let (mut older, mut newer) = (open(&one), open(&one));
-        greet(&mut older, 2, PeerChannelKind::Words);
+        greet(&mut older, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         say(&mut older, &word(2, 1));
         assert_eq!(
             one.next(),
-            RecordedEvent::Message(2, PeerMessageType::Heartbeat)
+            RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
-        greet(&mut newer, 2, PeerChannelKind::Words);
+        greet(&mut newer, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         ends(&mut older);
         say(&mut newer, &word(2, 1));
         assert_eq!(
             one.next(),
-            RecordedEvent::Message(2, PeerMessageType::Heartbeat)
+            RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
         // The other purpose has another connection.
         let mut beside = open(&one);
-        greet(&mut beside, 2, PeerChannelKind::Entries);
+        greet(&mut beside, 2, RaftChannelKind::Entries);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         say(&mut newer, &word(2, 1));
         assert_eq!(
             one.next(),
-            RecordedEvent::Message(2, PeerMessageType::Heartbeat)
+            RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
         drop(newer);
         assert_eq!(one.next(), RecordedEvent::Lost(2));
@@ -1023,12 +1024,12 @@ mod tests {
     fn a_connection_that_greets_late_does_not_take_the_place_of_a_newer_one() {
         let one = member(1, None, None).knows(&[2]);
         let (mut older, mut newer) = (open(&one), open(&one));
-        greet(&mut newer, 2, PeerChannelKind::Words);
+        greet(&mut newer, 2, RaftChannelKind::Words);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
-        greet(&mut older, 2, PeerChannelKind::Words);
+        greet(&mut older, 2, RaftChannelKind::Words);
         ends(&mut older);
         say(&mut newer, &word(2, 1));
-        one.hears(&RecordedEvent::Message(2, PeerMessageType::Heartbeat));
+        one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
         assert!(one.heard.try_recv().is_err(), "nobody is lost");
     }
 
@@ -1038,9 +1039,9 @@ mod tests {
         let mut held = Vec::new();
         for _ in 0..4 * MAX_PENDING_HANDSHAKES {
             let mut stream = open(&one);
-            greet(&mut stream, 2, PeerChannelKind::Words);
+            greet(&mut stream, 2, RaftChannelKind::Words);
             say(&mut stream, &word(2, 1));
-            one.hears(&RecordedEvent::Message(2, PeerMessageType::Heartbeat));
+            one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
             // This machine lost its power, so its connection is not closed.
             held.push(stream);
         }
@@ -1065,17 +1066,17 @@ mod tests {
         }
         // Every byte arrives in time, but the greeting as a whole does not.
         let mut slow = silent.pop().unwrap();
-        let bytes = handshake::encode(&identity(2), PeerChannelKind::Words);
+        let bytes = handshake::encode(&identity(2), RaftChannelKind::Words);
         slow.write_all(&bytes[..1]).unwrap();
         let http = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".to_vec();
         let garbage = vec![0xff; 1000];
         let mut other_group = identity(2);
         other_group.group = "another".into();
-        let other_group = handshake::encode(&other_group, PeerChannelKind::Words);
-        let itself = handshake::encode(&identity(1), PeerChannelKind::Words);
+        let other_group = handshake::encode(&other_group, RaftChannelKind::Words);
+        let itself = handshake::encode(&identity(1), RaftChannelKind::Words);
         let mut other_version = bytes.clone();
         other_version[4] += 1;
-        let good = handshake::encode(&identity(2), PeerChannelKind::Entries);
+        let good = handshake::encode(&identity(2), RaftChannelKind::Entries);
         let long = [&good[..], &u32::MAX.to_be_bytes(), &[0; 4]].concat();
         let many = [&good[..], &100_u32.to_be_bytes(), &[0xff; 4]].concat();
         let none = [&good[..], &100_u32.to_be_bytes(), &[0; 4], &[9; 100]].concat();
@@ -1108,24 +1109,24 @@ mod tests {
     fn who_is_refused_is_not_listened_to_and_strangers_are_few() {
         let one = member(1, None, Some(3)).knows(&[2, 3]);
         let mut refused = open(&one);
-        greet(&mut refused, 3, PeerChannelKind::Words);
+        greet(&mut refused, 3, RaftChannelKind::Words);
         ends(&mut refused);
         let mut known = open(&one);
-        greet(&mut known, 2, PeerChannelKind::Words);
+        greet(&mut known, 2, RaftChannelKind::Words);
         one.hears(&RecordedEvent::Greeted(2));
         let mut strangers = Vec::new();
         for id in 10..10 + 2 * MAX_UNKNOWN_PEERS as u64 {
             let mut stream = open(&one);
-            greet(&mut stream, id, PeerChannelKind::Words);
+            greet(&mut stream, id, RaftChannelKind::Words);
             say(&mut stream, &word(id, 1));
-            one.hears(&RecordedEvent::Message(id, PeerMessageType::Heartbeat));
+            one.hears(&RecordedEvent::Message(id, RaftPeerMessageType::Heartbeat));
             strangers.push(stream);
         }
         for stream in &mut strangers[..MAX_UNKNOWN_PEERS] {
             ends(stream);
         }
         say(&mut known, &word(2, 1));
-        one.hears(&RecordedEvent::Message(2, PeerMessageType::Heartbeat));
+        one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
         assert_eq!(
             one.transport.callers.lock().greeted.len(),
             MAX_UNKNOWN_PEERS + 1

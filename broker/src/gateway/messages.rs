@@ -8,7 +8,7 @@ use std::io::Read;
 
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::PopBatchId;
-use broker_core::pop::{PopQueueId, PopSource};
+use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use grpc::code;
@@ -20,7 +20,8 @@ use md5::Digest as _;
 use protocol::compression::decompress;
 use protocol::header::{CheckTransactionStateRequestHeader, PopMessageResponseHeader};
 use protocol::message::{
-    MessageId, RecordView, java_string_hash, properties, property, push_property, records, sys_flag,
+    MessageId, MessageRecordView, java_string_hash, properties, property, push_property, records,
+    sys_flag,
 };
 use protocol::{RemotingCommand, response_code};
 
@@ -101,7 +102,7 @@ const RESERVED: &[&str] = &[
 
 /// A checked message as the broker stores it.
 #[derive(Debug)]
-pub(super) struct ValidatedMessage {
+pub(super) struct ValidatedGrpcMessage {
     pub(super) message_id: String,
     pub(super) properties: String,
     /// Never compressed, because some clients cannot read compressed bodies.
@@ -117,7 +118,7 @@ pub(super) fn validate_message(
     topic: &str,
     message: Message,
     most: usize,
-) -> Result<ValidatedMessage, Status> {
+) -> Result<ValidatedGrpcMessage, Status> {
     let refuse = |code, text: &str| Err(Status::new(code, text));
     let system = message.system_properties.unwrap_or_default();
     if message.body.is_empty() {
@@ -245,7 +246,7 @@ pub(super) fn validate_message(
             push_property(&mut text, name, value.as_bytes());
         }
     }
-    Ok(ValidatedMessage {
+    Ok(ValidatedGrpcMessage {
         message_id: system.message_id,
         properties: String::from_utf8_lossy(&text).into_owned(),
         body,
@@ -348,7 +349,7 @@ pub(super) fn status(code: i32, remark: Option<&str>) -> Status {
 
 /// A message that a consumer gets.
 pub(super) struct PoppedMessage<'a> {
-    pub(super) record: RecordView<'a>,
+    pub(super) record: MessageRecordView<'a>,
     pub(super) handle: ReceiptHandle,
     /// How many times it was handed out before.
     pub(super) repeats: i32,
@@ -392,7 +393,7 @@ pub(super) fn popped<'a>(
                 invisible_ms: header.invisible_time,
                 revive_queue_id: header.revive_qid,
                 queue: PopQueueId {
-                    source: PopSource::Topic,
+                    source: PopTopicKind::Topic,
                     id: queue,
                 },
                 broker_name: broker_name.into(),
@@ -412,7 +413,7 @@ pub(super) fn popped<'a>(
 }
 
 /// A stored message as clients get it.
-pub(super) fn to_grpc_message(record: &RecordView<'_>) -> Message {
+pub(super) fn to_grpc_message(record: &MessageRecordView<'_>) -> Message {
     let mut users = BTreeMap::new();
     let mut own = BTreeMap::new();
     for (name, value) in properties(record.properties) {
@@ -534,7 +535,7 @@ impl<'a> TransactionId<'a> {
 /// Asks a producer what became of a transaction, from a CHECK_TRANSACTION_STATE.
 pub(super) fn transaction_check_command(asked: &RemotingCommand) -> Option<TelemetryCommand> {
     let header: CheckTransactionStateRequestHeader = asked.header().ok()?;
-    let record = RecordView::parse(&asked.body).ok()?;
+    let record = MessageRecordView::parse(&asked.body).ok()?;
     let message = to_grpc_message(&record);
     let system = message.system_properties.as_ref()?;
     let transaction = TransactionId {
@@ -690,7 +691,7 @@ mod tests {
         }
         .encode(&mut bytes)
         .unwrap();
-        let got = to_grpc_message(&RecordView::parse(&bytes).unwrap());
+        let got = to_grpc_message(&MessageRecordView::parse(&bytes).unwrap());
         assert_eq!(got.body, text);
         assert_eq!(got.user_properties.len(), 1);
         let system = got.system_properties.unwrap();

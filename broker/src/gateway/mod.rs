@@ -15,19 +15,19 @@ use broker_core::BrokerState;
 use broker_core::pop::PopQueueId;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
-use broker_core::pop::record::LeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordWriter;
 use futures::channel::mpsc;
 use futures::future::join_all;
 use futures::{SinkExt, StreamExt};
 use grpc::message::*;
-use grpc::{CallContext, GrpcError, GrpcServerLimits, RequestStream, code};
+use grpc::{GrpcCallContext, GrpcError, GrpcRequestStream, GrpcServerLimits, code};
 use parking_lot::Mutex;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     ConsumerSendMsgBackRequestHeader, EndTransactionRequestHeader, PopMessageRequestHeader,
     RecallMessageRequestHeader, RecallMessageResponseHeader, SendMessageResponseHeader,
 };
-use protocol::message::{RecordView, sys_flag};
+use protocol::message::{MessageRecordView, sys_flag};
 use protocol::{RemotingCommand, request_code};
 use remoting::signature::SigningKey;
 use tokio::net::TcpListener;
@@ -35,7 +35,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use self::messages::TransactionId;
-use self::route::EndpointMapping;
+use self::route::GrpcEndpointMapping;
 use self::session::{DISCONNECTED_LEASE_MS, GrpcSession, LEASE_MS};
 use crate::messaging::leases::{self, LeasedMessageRef};
 use crate::processor::{self, RequestDispatcher};
@@ -67,7 +67,7 @@ const FROM_LAST: i32 = 1;
 pub(crate) struct GrpcGateway {
     broker: Arc<BrokerState>,
     door: Arc<RequestDispatcher>,
-    way: EndpointMapping,
+    way: GrpcEndpointMapping,
     local: SocketAddr,
     most_sessions: usize,
     sessions: Mutex<HashMap<String, Arc<GrpcSession>>>,
@@ -87,7 +87,7 @@ pub(crate) async fn serve(
     let raw = &broker.node.settings.raw;
     let connections = usize::try_from(raw.max_connections).unwrap_or(1);
     let gateway = Arc::new(GrpcGateway {
-        way: EndpointMapping {
+        way: GrpcEndpointMapping {
             distance: i32::from(raw.grpc_server_port) - i32::from(remoting.port()),
             is_outside,
         },
@@ -124,13 +124,13 @@ pub(crate) async fn serve(
 }
 
 /// Responses that say in a field whether the call has succeeded.
-trait GrpcResponse: Default {
+trait GrpcResponseWithStatus: Default {
     fn with(self, status: Status) -> Self;
 }
 
 macro_rules! answers {
     ($($name:ident)*) => {
-        $(impl GrpcResponse for $name {
+        $(impl GrpcResponseWithStatus for $name {
             fn with(mut self, status: Status) -> Self {
                 self.status = Some(status);
                 self
@@ -144,7 +144,7 @@ answers! {
     ForwardMessageToDeadLetterQueueResponse EndTransactionResponse RecallMessageResponse
 }
 
-fn answer<A: GrpcResponse>(result: Result<A, Status>) -> A {
+fn answer<A: GrpcResponseWithStatus>(result: Result<A, Status>) -> A {
     match result {
         Ok(answer) => answer.with(Status::ok()),
         Err(status) => A::default().with(status),
@@ -193,13 +193,13 @@ fn filter_of(filter: Option<&FilterExpression>) -> (&'static str, &str) {
 }
 
 /// The acknowledgement of one message.
-struct AckTarget {
+struct PopAckTarget {
     group: String,
     topic: String,
     handle: ReceiptHandle,
 }
 
-impl AckTarget {
+impl PopAckTarget {
     fn claim(&self) -> LeasedMessageRef<'_> {
         LeasedMessageRef {
             group: &self.group,
@@ -229,7 +229,7 @@ impl AckTarget {
 
 impl GrpcGateway {
     /// Refuses requests without a valid account, if access control is on.
-    fn authenticate(&self, from: &CallContext) -> Result<(), Status> {
+    fn authenticate(&self, from: &GrpcCallContext) -> Result<(), Status> {
         let Some(guard) = &self.door.authorizer else {
             return Ok(());
         };
@@ -240,7 +240,7 @@ impl GrpcGateway {
             .map_err(|denied| Status::new(code::UNAUTHORIZED, denied.to_string()))
     }
 
-    fn session(&self, from: &CallContext) -> Result<Arc<GrpcSession>, Status> {
+    fn session(&self, from: &GrpcCallContext) -> Result<Arc<GrpcSession>, Status> {
         self.authenticate(from)?;
         if from.client_id.is_empty() {
             return Err(Status::new(
@@ -356,7 +356,7 @@ impl GrpcGateway {
     /// Pops messages. If the client has gone meanwhile, they are free soon.
     async fn receive(
         self: &Arc<Self>,
-        from: CallContext,
+        from: GrpcCallContext,
         request: ReceiveMessageRequest,
     ) -> Result<Vec<Message>, Status> {
         let session = self.session(&from)?;
@@ -460,7 +460,7 @@ impl GrpcGateway {
         batches: &BTreeMap<PopQueueId, PopBatchId>,
     ) {
         let (group, topic) = (&header.consumer_group, &header.topic);
-        let mut writer = LeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordWriter::default();
         for (queue, batch) in batches {
             let place = (*queue, *batch);
             leases::renew(
@@ -486,7 +486,7 @@ impl GrpcGateway {
         group: &str,
         topic: &str,
         handle: &str,
-    ) -> Result<AckTarget, Status> {
+    ) -> Result<PopAckTarget, Status> {
         let invalid = |text: &str| Status::new(code::INVALID_RECEIPT_HANDLE, text);
         let handle: ReceiptHandle = handle
             .parse()
@@ -498,7 +498,7 @@ impl GrpcGateway {
             let known = tokio::time::timeout(LEASE_LOAD_TIMEOUT, self.broker.leases.wait_loaded());
             let _ = known.await;
         }
-        Ok(AckTarget {
+        Ok(PopAckTarget {
             group: group.to_owned(),
             topic: topic.to_owned(),
             handle,
@@ -507,7 +507,7 @@ impl GrpcGateway {
 
     /// Refuses an expired handle, because another consumer may have the message by now. Only the
     /// master can tell; others pass requests on to it.
-    fn check_held(&self, claimed: &AckTarget) -> Result<(), Status> {
+    fn check_held(&self, claimed: &PopAckTarget) -> Result<(), Status> {
         let is_master = self.broker.node.is_master();
         if !is_master || leases::is_held(&self.broker, &claimed.claim()) {
             Ok(())
@@ -541,7 +541,7 @@ impl GrpcGateway {
 
     async fn change(
         &self,
-        from: &CallContext,
+        from: &GrpcCallContext,
         request: ChangeInvisibleDurationRequest,
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
         let session = self.session(from)?;
@@ -588,7 +588,7 @@ impl GrpcGateway {
     /// between, both topics have it.
     async fn move_to_dlq(
         &self,
-        from: &CallContext,
+        from: &GrpcCallContext,
         request: ForwardMessageToDeadLetterQueueRequest,
     ) -> Result<ForwardMessageToDeadLetterQueueResponse, Status> {
         let session = self.session(from)?;
@@ -601,7 +601,7 @@ impl GrpcGateway {
         let (queue_id, offset) = (claimed.handle.queue.id, claimed.handle.offset);
         let found = tokio::task::spawn_blocking(move || {
             let bytes = leases::record_at(&broker, &stored, queue_id, offset)?;
-            RecordView::parse(&bytes)
+            MessageRecordView::parse(&bytes)
                 .ok()
                 .map(|record| record.physical_offset)
         });
@@ -632,7 +632,7 @@ impl GrpcGateway {
 
     async fn end(
         &self,
-        from: &CallContext,
+        from: &GrpcCallContext,
         request: EndTransactionRequest,
     ) -> Result<EndTransactionResponse, Status> {
         let session = self.session(from)?;
@@ -666,7 +666,7 @@ impl GrpcGateway {
 
     async fn recall(
         &self,
-        from: &CallContext,
+        from: &GrpcCallContext,
         request: RecallMessageRequest,
     ) -> Result<RecallMessageResponse, Status> {
         let session = self.session(from)?;
@@ -778,7 +778,7 @@ fn unreadable(error: impl std::fmt::Display) -> Status {
 impl grpc::MessagingService for GrpcGateway {
     async fn query_route(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: QueryRouteRequest,
     ) -> QueryRouteResponse {
         let found = async {
@@ -804,7 +804,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn query_assignment(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: QueryAssignmentRequest,
     ) -> QueryAssignmentResponse {
         let found = async {
@@ -826,7 +826,11 @@ impl grpc::MessagingService for GrpcGateway {
         answer(found.await)
     }
 
-    async fn heartbeat(&self, from: CallContext, request: HeartbeatRequest) -> HeartbeatResponse {
+    async fn heartbeat(
+        &self,
+        from: GrpcCallContext,
+        request: HeartbeatRequest,
+    ) -> HeartbeatResponse {
         let done = async {
             let session = self.session(&from)?;
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
@@ -840,7 +844,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn notify_client_termination(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         _: NotifyClientTerminationRequest,
     ) -> NotifyClientTerminationResponse {
         let ended = self.authenticate(&from).map(|()| {
@@ -861,7 +865,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn send_message(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: SendMessageRequest,
     ) -> SendMessageResponse {
         let session = match self.session(&from) {
@@ -891,7 +895,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn receive_message(
         self: Arc<Self>,
-        from: CallContext,
+        from: GrpcCallContext,
         request: ReceiveMessageRequest,
     ) -> Vec<ReceiveMessageResponse> {
         let status = |status| ReceiveMessageResponse {
@@ -921,7 +925,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn ack_message(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: AckMessageRequest,
     ) -> AckMessageResponse {
         let checked = self.session(&from).and_then(|session| {
@@ -958,7 +962,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn change_invisible_duration(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: ChangeInvisibleDurationRequest,
     ) -> ChangeInvisibleDurationResponse {
         answer(self.change(&from, request).await)
@@ -966,7 +970,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn forward_to_dead_letter_queue(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: ForwardMessageToDeadLetterQueueRequest,
     ) -> ForwardMessageToDeadLetterQueueResponse {
         answer(self.move_to_dlq(&from, request).await)
@@ -974,7 +978,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn end_transaction(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: EndTransactionRequest,
     ) -> EndTransactionResponse {
         answer(self.end(&from, request).await)
@@ -982,7 +986,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn recall_message(
         &self,
-        from: CallContext,
+        from: GrpcCallContext,
         request: RecallMessageRequest,
     ) -> RecallMessageResponse {
         answer(self.recall(&from, request).await)
@@ -990,8 +994,8 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn telemetry(
         self: Arc<Self>,
-        from: CallContext,
-        mut reports: RequestStream,
+        from: GrpcCallContext,
+        mut reports: GrpcRequestStream,
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let session = self
             .session(&from)

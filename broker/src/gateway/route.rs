@@ -16,7 +16,7 @@ use super::messages;
 
 /// How clients reach the brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct EndpointMapping {
+pub(super) struct GrpcEndpointMapping {
     /// The gRPC port of each broker is so far above the port that it has registered.
     pub(super) distance: i32,
     /// Clients cannot reach these addresses. The name servers know others.
@@ -26,7 +26,7 @@ pub(super) struct EndpointMapping {
 /// The queues of a topic on all masters, in an order that does not change.
 pub(super) async fn queues(
     broker: &BrokerState,
-    way: EndpointMapping,
+    way: GrpcEndpointMapping,
     topic: &str,
 ) -> Result<Vec<MessageQueue>, Status> {
     let known = broker.metadata.topics.get(topic);

@@ -10,10 +10,10 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::pop::PopQueueId;
 use broker_core::pop::queue::PopBatchId;
-use broker_core::pop::record::LeaseRecordWriter;
+use broker_core::pop::record::PopLeaseRecordWriter;
 use futures::channel::mpsc::Sender;
 use grpc::message::{Status, TelemetryCommand, client_type};
-use grpc::{CallContext, GrpcError, code};
+use grpc::{GrpcCallContext, GrpcError, code};
 use parking_lot::Mutex;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
@@ -69,7 +69,7 @@ impl TelemetryInbox {
 
 /// What a client does, as it has told or shown.
 #[derive(Default)]
-struct ClientProfile {
+struct GrpcClientProfile {
     group: String,
     is_push: bool,
     /// Type and text of the filter for each topic.
@@ -78,7 +78,7 @@ struct ClientProfile {
 }
 
 /// Messages that a push consumer handles.
-struct HeldBatch {
+struct PushConsumerPopBatch {
     group: Box<str>,
     topic: Box<str>,
     queue: PopQueueId,
@@ -94,14 +94,14 @@ pub(super) struct GrpcSession {
     version: i32,
     connection: InProcessClient<RequestDispatcher>,
     inbox: Arc<TelemetryInbox>,
-    profile: Mutex<ClientProfile>,
-    held: Mutex<Vec<HeldBatch>>,
+    profile: Mutex<GrpcClientProfile>,
+    held: Mutex<Vec<PushConsumerPopBatch>>,
 }
 
 impl GrpcSession {
     pub(super) fn open(
         door: &Arc<RequestDispatcher>,
-        from: &CallContext,
+        from: &GrpcCallContext,
         local: SocketAddr,
     ) -> Self {
         let inbox = Arc::new(TelemetryInbox::default());
@@ -127,7 +127,7 @@ impl GrpcSession {
     }
 
     /// Whether this is the session of the client that sends this request.
-    pub(super) fn belongs_to(&self, from: &CallContext) -> bool {
+    pub(super) fn belongs_to(&self, from: &GrpcCallContext) -> bool {
         self.is_open() && self.user == from.signed.access_key
     }
 
@@ -277,7 +277,7 @@ impl GrpcSession {
         queue: PopQueueId,
         batch: PopBatchId,
     ) {
-        self.held.lock().push(HeldBatch {
+        self.held.lock().push(PushConsumerPopBatch {
             group: group.into(),
             topic: topic.into(),
             queue,
@@ -290,7 +290,7 @@ impl GrpcSession {
     pub(super) fn renew(&self, broker: &BrokerState) {
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
-        let mut writer = LeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordWriter::default();
         self.held.lock().retain_mut(|held| {
             if is_open && held.until > now + RENEW_BEFORE_MS {
                 return true;

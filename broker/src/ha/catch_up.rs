@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use admin::AdminClient;
-use broker_core::node::role::{ReplicaRole, RoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use config::broker::BrokerConfig;
 use futures::future::join_all;
 use store::{LastShutdown, MessageStore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::divergence::{self, LogComparison, RemoteLog, blocking};
+use super::divergence::{self, CommitLogComparison, RemoteCommitLog, blocking};
 use super::peer::{self, HaPeerInfo};
 use super::protocol::HaStreamStart;
 use super::{HaContext, InSyncPolicy, slave};
@@ -35,7 +35,7 @@ const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 /// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all
 /// messages that it acknowledged, but not the offsets that consumers committed to its slaves since
 /// then. And somebody may have restored an older copy of the volume.
-pub(super) fn is_needed(config: &BrokerConfig, role: &RoleState) -> bool {
+pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleState) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
         && !config.namesrv_addr.is_empty()
@@ -85,7 +85,7 @@ fn is_empty(store: &MessageStore) -> bool {
 
 /// Result of one round of requests.
 #[derive(Debug, Default)]
-struct SlavePollResult {
+struct CatchUpPollResult {
     /// A name server answered which slaves there are.
     told: bool,
     /// Number of registered slaves.
@@ -102,7 +102,7 @@ struct SlavePollResult {
 
 /// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
 /// `empty`: the store is empty.
-fn may_serve(round: &SlavePollResult, lost: bool, empty: bool, sync: bool) -> bool {
+fn may_serve(round: &CatchUpPollResult, lost: bool, empty: bool, sync: bool) -> bool {
     if round.answered > 0 {
         return true;
     }
@@ -120,7 +120,7 @@ fn may_serve(round: &SlavePollResult, lost: bool, empty: bool, sync: bool) -> bo
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw;
-    let role = RoleState::configured(config);
+    let role = ReplicaRoleState::configured(config);
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
     }
@@ -138,7 +138,7 @@ pub(super) async fn run(node: &HaContext) {
     };
     let mut begun = Instant::now();
     let mut said = false;
-    let SlavePollResult { native, stock, .. } = loop {
+    let CatchUpPollResult { native, stock, .. } = loop {
         let round = poll_slaves(node).await;
         let mut problem = match (round.told, round.slaves) {
             (false, _) => "no name server answered which slaves there are".to_owned(),
@@ -242,11 +242,11 @@ pub(super) async fn run(node: &HaContext) {
 }
 
 /// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
-async fn poll_slaves(node: &HaContext) -> SlavePollResult {
+async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
     let config = &node.broker.node.settings.raw;
     let admin = AdminClient::new(node.client.clone(), config.namesrv_addr.clone())
         .with_timeout(NAMESRV_TIMEOUT);
-    let mut round = SlavePollResult::default();
+    let mut round = CatchUpPollResult::default();
     let Ok(name_servers) = admin.name_server_addresses().await else {
         return round;
     };
@@ -319,12 +319,12 @@ async fn recover_log_tail(
     if is_empty(store) {
         slave::begin_at(store, info.min).await?;
     } else {
-        let other = RemoteLog {
+        let other = RemoteCommitLog {
             client: &node.client,
             address,
         };
         let compared = divergence::compare(store, &other, info).await?;
-        if compared != LogComparison::Same {
+        if compared != CommitLogComparison::Same {
             // The master's log is the valid one. The slave will cut off its own from where they
             // differ.
             tracing::warn!(
@@ -372,11 +372,11 @@ mod tests {
 
     #[test]
     fn who_may_serve_after_a_round() {
-        let round = |told, slaves, answered| SlavePollResult {
+        let round = |told, slaves, answered| CatchUpPollResult {
             told,
             slaves,
             answered,
-            ..SlavePollResult::default()
+            ..CatchUpPollResult::default()
         };
         for (round, lost, empty, sync, settled) in [
             (round(true, 0, 0), false, false, true, true),

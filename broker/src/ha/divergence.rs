@@ -19,7 +19,7 @@ const HEAD: u64 = 4 << 10;
 
 /// Result of comparing this broker's log with another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LogComparison {
+pub(super) enum CommitLogComparison {
     /// The logs are equal as far as both go.
     Same,
     /// The logs are equal up to this position, the end of a message, and differ after it.
@@ -29,7 +29,7 @@ pub(super) enum LogComparison {
 }
 
 /// The other broker, which is asked for checksums of its log.
-pub(super) struct RemoteLog<'a> {
+pub(super) struct RemoteCommitLog<'a> {
     pub(super) client: &'a RemotingClient,
     pub(super) address: &'a str,
 }
@@ -37,13 +37,13 @@ pub(super) struct RemoteLog<'a> {
 /// Compares this broker's log with the log that `info` describes.
 pub(super) async fn compare(
     store: &Arc<MessageStore>,
-    other: &RemoteLog<'_>,
+    other: &RemoteCommitLog<'_>,
     info: &HaPeerInfo,
-) -> Result<LogComparison, String> {
+) -> Result<CommitLogComparison, String> {
     let low = store.min_phy_offset().max(info.min);
     let high = store.written().min(info.written);
     if high <= low {
-        return Ok(LogComparison::Nothing);
+        return Ok(CommitLogComparison::Nothing);
     }
     // The end of a file may be filled with zeros, which are equal in any two logs. So the compared
     // range must contain part of a message.
@@ -53,7 +53,7 @@ pub(super) async fn compare(
         let from = high.saturating_sub(window).max(low);
         if !is_zero(store, from, high).await? {
             if same(store, other, (from, high)).await? {
-                return Ok(LogComparison::Same);
+                return Ok(CommitLogComparison::Same);
             }
             break;
         }
@@ -91,9 +91,9 @@ pub(super) async fn compare(
         None => from,
     };
     Ok(match until {
-        until if until >= high => LogComparison::Same,
-        until if until > low => LogComparison::Until(until),
-        _ => LogComparison::Nothing,
+        until if until >= high => CommitLogComparison::Same,
+        until if until > low => CommitLogComparison::Until(until),
+        _ => CommitLogComparison::Nothing,
     })
 }
 
@@ -104,7 +104,7 @@ const BLANK: u64 = 8;
 /// be copied again from there.
 pub(super) async fn missing_here(
     store: &Arc<MessageStore>,
-    other: &RemoteLog<'_>,
+    other: &RemoteCommitLog<'_>,
     info: &HaPeerInfo,
 ) -> Result<Option<u64>, String> {
     let Some(from) = store.first_missing() else {
@@ -121,7 +121,7 @@ pub(super) async fn missing_here(
 /// are equal, too.
 async fn last_same(
     store: &Arc<MessageStore>,
-    other: &RemoteLog<'_>,
+    other: &RemoteCommitLog<'_>,
     ranges: &[(u64, u64)],
 ) -> Result<Option<usize>, String> {
     let (mut low, mut high) = (0, ranges.len());
@@ -138,7 +138,7 @@ async fn last_same(
 
 async fn same(
     store: &Arc<MessageStore>,
-    other: &RemoteLog<'_>,
+    other: &RemoteCommitLog<'_>,
     (from, to): (u64, u64),
 ) -> Result<bool, String> {
     let theirs = peer::fetch_checksums(other.client, other.address, vec![(from, to)]).await?;

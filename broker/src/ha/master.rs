@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::protocol::{HEADER_BYTES, HaStreamStart, OffsetReportReader, encode_header};
+use super::protocol::{HEADER_BYTES, HaStreamStart, SlaveOffsetReportReader, encode_header};
 use super::replicas::{InSyncPolicy, SlaveReplica};
 use super::{HaContext, TICK};
 
@@ -38,12 +38,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Limits reads from disk for all slaves together (leaky bucket).
 #[derive(Debug, Default)]
-pub(super) struct DiskReadLimiter {
+pub(super) struct HaDiskReadLimiter {
     /// When the rate allows the next read.
     paid: Option<Instant>,
 }
 
-impl DiskReadLimiter {
+impl HaDiskReadLimiter {
     /// Counts this many bytes. Returns the time until which the caller must pause, if it must.
     fn take(&mut self, bytes: u64, rate: u64, now: Instant) -> Option<Instant> {
         if rate == 0 {
@@ -182,7 +182,7 @@ struct HaConnection<'a> {
     peer: SocketAddr,
     /// Set after the slave's first report.
     replica: Option<Arc<SlaveReplica>>,
-    reports: OffsetReportReader,
+    reports: SlaveOffsetReportReader,
     /// Position of the next chunk.
     next: u64,
     out: Vec<u8>,
@@ -203,7 +203,7 @@ impl<'a> HaConnection<'a> {
             node,
             peer,
             replica: None,
-            reports: OffsetReportReader::default(),
+            reports: SlaveOffsetReportReader::default(),
             next: 0,
             out: Vec::new(),
             sent: 0,
@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn reading_from_disk_keeps_to_the_rate_over_all_slaves() {
         let now = Instant::now();
-        let mut budget = DiskReadLimiter::default();
+        let mut budget = HaDiskReadLimiter::default();
         assert_eq!(budget.take(1 << 30, 0, now), None, "no bound");
         assert_eq!(budget.take(1_000, 100_000, now), None, "a burst");
         let until = budget.take(9_000, 100_000, now).unwrap();

@@ -434,7 +434,7 @@ async fn push_commits_to_master(
 }
 
 /// The progress of a slave: how far consumers have read, and which waiting messages are delivered.
-struct SlaveProgress {
+struct SlaveDeliveryProgress {
     slave: String,
     offsets: Result<ConsumerOffsetSerializeWrapper, String>,
     delays: Result<Option<(u64, DelayOffsetSerializeWrapper)>, String>,
@@ -446,7 +446,7 @@ async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
-) -> Vec<SlaveProgress> {
+) -> Vec<SlaveDeliveryProgress> {
     let mut asked = JoinSet::new();
     for slave in slaves {
         let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
@@ -462,7 +462,7 @@ async fn fetch_progress(
             let (offsets, delays, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, both)
                 .await
                 .unwrap_or_else(|_| (Err("no answer in time".to_owned()), Ok(None), None));
-            SlaveProgress {
+            SlaveDeliveryProgress {
                 slave,
                 offsets,
                 delays,
@@ -487,7 +487,7 @@ pub(crate) async fn recover_offsets(
 ) {
     let mut tables = Vec::new();
     for response in fetch_progress(broker, client, slaves).await {
-        let SlaveProgress {
+        let SlaveDeliveryProgress {
             slave,
             offsets,
             delays,

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeInfo};
 use broker_core::BrokerState;
-use broker_core::node::role::{ReplicaRole, RoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use broker_core::node::settings::BrokerSettings;
 use broker_core::replication::replicas;
 use broker_core::replication::replicas::InSyncPolicy;
@@ -54,10 +54,10 @@ const TICK: Duration = Duration::from_millis(100);
 /// State that the replication tasks share with the broker that started them.
 #[derive(Default)]
 pub struct HaService {
-    wake: LogGrowthNotifier,
+    wake: CommitLogGrowthNotifier,
     acked: Notify,
     /// Limit of reads from disk for slaves that are far behind.
-    budget: Mutex<master::DiskReadLimiter>,
+    budget: Mutex<master::HaDiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
     growth: AtomicU64,
     stop: CancellationToken,
@@ -66,20 +66,20 @@ pub struct HaService {
 
 /// Wakes replication when the log has grown, if a task waits for that.
 #[derive(Default)]
-struct LogGrowthNotifier {
+struct CommitLogGrowthNotifier {
     parked: AtomicUsize,
     moved: Notify,
 }
 
-struct ParkedTaskGuard<'a>(&'a AtomicUsize);
+struct ParkedHaTaskGuard<'a>(&'a AtomicUsize);
 
-impl Drop for ParkedTaskGuard<'_> {
+impl Drop for ParkedHaTaskGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl LogGrowthNotifier {
+impl CommitLogGrowthNotifier {
     fn raise(&self) {
         // Pairs with the fence below: either the waiting task sees the new watermark, or this
         // thread sees the waiting task.
@@ -94,7 +94,7 @@ impl LogGrowthNotifier {
         let mut moved = pin!(self.moved.notified());
         moved.as_mut().enable();
         self.parked.fetch_add(1, Ordering::Relaxed);
-        let _parked = ParkedTaskGuard(&self.parked);
+        let _parked = ParkedHaTaskGuard(&self.parked);
         fence(Ordering::SeqCst);
         if !ready() {
             moved.await;
@@ -199,13 +199,13 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
 
 /// The role with which a broker starts. A master that may have lost messages is `Undecided` until
 /// it has asked its slaves.
-pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
-    let role = RoleState::configured(config);
+pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> ReplicaRoleState {
+    let role = ReplicaRoleState::configured(config);
     if !catch_up::is_needed(config, &role) {
         return role;
     }
     catch_up::write_marker(config, store);
-    RoleState {
+    ReplicaRoleState {
         role: ReplicaRole::Undecided,
         broker_id: -1,
         ..role

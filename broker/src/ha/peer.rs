@@ -99,13 +99,13 @@ impl HaPeerInfo {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct ChecksumRequest {
+struct CommitLogChecksumRequest {
     ranges: Vec<(u64, u64)>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct ChecksumResponse {
+struct CommitLogChecksumResponse {
     /// `null` for a range that is not in the log.
     checksums: Vec<Option<u32>>,
 }
@@ -228,7 +228,7 @@ pub(crate) fn get_checksums(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
-    let asked: ChecksumRequest = match serde_json::from_slice(&request.body) {
+    let asked: CommitLogChecksumRequest = match serde_json::from_slice(&request.body) {
         Ok(asked) => asked,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -243,7 +243,8 @@ pub(crate) fn get_checksums(
         .iter()
         .map(|(from, to)| checksum(&broker.store, *from, *to))
         .collect();
-    RemotingCommand::response(response_code::SUCCESS).json_body(&ChecksumResponse { checksums })
+    RemotingCommand::response(response_code::SUCCESS)
+        .json_body(&CommitLogChecksumResponse { checksums })
 }
 
 /// CRC-32 of `from..to` of the log; `None` if the log does not have all of it, or if the range is
@@ -347,12 +348,13 @@ pub(super) async fn fetch_checksums(
     ranges: Vec<(u64, u64)>,
 ) -> Result<Vec<Option<u32>>, String> {
     let count = ranges.len();
-    let request = RemotingCommand::request(HA_CHECKSUMS).json_body(&ChecksumRequest { ranges });
+    let request =
+        RemotingCommand::request(HA_CHECKSUMS).json_body(&CommitLogChecksumRequest { ranges });
     let response = client
         .invoke(address, request, TIMEOUT)
         .await
         .map_err(|e| e.to_string())?;
-    let response: ChecksumResponse = match response.code {
+    let response: CommitLogChecksumResponse = match response.code {
         response_code::SUCCESS => {
             serde_json::from_slice(&response.body).map_err(|e| e.to_string())?
         }

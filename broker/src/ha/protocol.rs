@@ -47,12 +47,12 @@ impl HaStreamStart {
 
 /// Assembles reports from the bytes of the socket.
 #[derive(Debug, Default)]
-pub struct OffsetReportReader {
+pub struct SlaveOffsetReportReader {
     partial: [u8; REPORT_BYTES],
     have: usize,
 }
 
-impl OffsetReportReader {
+impl SlaveOffsetReportReader {
     /// Calls `take` with each complete report.
     pub fn feed(&mut self, mut input: &[u8], mut take: impl FnMut(i64)) {
         while !input.is_empty() {
@@ -219,7 +219,7 @@ mod tests {
         let whole: Vec<u8> = reports.iter().flat_map(|r| r.to_be_bytes()).collect();
         for first in 0..=whole.len() {
             for second in first..=whole.len() {
-                let (mut reader, mut seen) = (OffsetReportReader::default(), Vec::new());
+                let (mut reader, mut seen) = (SlaveOffsetReportReader::default(), Vec::new());
                 for part in [&whole[..first], &whole[first..second], &whole[second..]] {
                     reader.feed(part, |report| seen.push(report));
                 }

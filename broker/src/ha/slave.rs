@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_core::node::role::{ReplicaRole, RoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use remoting::LogThrottle;
 use remoting::tls::MaybeTlsStream;
 use store::{MessageStore, PutError};
@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::divergence::{self, LogComparison, RemoteLog, blocking};
+use super::divergence::{self, CommitLogComparison, RemoteCommitLog, blocking};
 use super::peer::{self, HaPeerInfo};
 use super::protocol::{HaChunkReader, HaStreamEvent, HaStreamStart};
 use super::{HaContext, TICK};
@@ -45,7 +45,7 @@ struct MasterEndpoints {
 }
 
 impl MasterEndpoints {
-    fn of(node: &HaContext, role: &RoleState) -> Option<Self> {
+    fn of(node: &HaContext, role: &ReplicaRoleState) -> Option<Self> {
         if role.role != ReplicaRole::Slave {
             return None;
         }
@@ -339,20 +339,20 @@ async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(),
             end - min
         ));
     }
-    let other = RemoteLog {
+    let other = RemoteCommitLog {
         client: &node.client,
         address,
     };
     let compared = match divergence::missing_here(store, &other, info).await? {
-        Some(from) => LogComparison::Until(from),
+        Some(from) => CommitLogComparison::Until(from),
         None => divergence::compare(store, &other, info).await?,
     };
     let cut_at = match compared {
-        LogComparison::Same if end <= info.written => return Ok(()),
-        LogComparison::Same => info.written,
-        LogComparison::Until(common) => common,
+        CommitLogComparison::Same if end <= info.written => return Ok(()),
+        CommitLogComparison::Same => info.written,
+        CommitLogComparison::Until(common) => common,
         // Only a part of one message is here, from a stream that broke. It need not be kept.
-        LogComparison::Nothing if info.min < end && store.confirm_offset() > min => {
+        CommitLogComparison::Nothing if info.min < end && store.confirm_offset() > min => {
             node.broker.link.update(|link| link.refused = Some(true));
             return Err(format!(
                 "the log here ({min} to {end}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin behind the end of this one. This slave keeps its log; empty its directory if the master's log is the right one",
@@ -361,7 +361,7 @@ async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(),
         }
         // The master deleted old files while this slave was away, or not even the first message
         // arrived completely.
-        LogComparison::Nothing => {
+        CommitLogComparison::Nothing => {
             tracing::warn!(
                 own = ?(min, end),
                 master = ?(info.min, info.written),
@@ -461,7 +461,7 @@ pub(super) async fn copy(
     let mut input = vec![0; READ_BUFFER_BYTES];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut meter = ThroughputMeter::default();
+    let mut meter = HaThroughputMeter::default();
     loop {
         if until.is_some_and(|until| store.written() >= until) {
             return Ok(());
@@ -627,14 +627,14 @@ fn mismatch(position: u64, end: u64) -> String {
 
 /// Counts the received bytes and publishes them in the link from time to time.
 #[derive(Default)]
-struct ThroughputMeter {
+struct HaThroughputMeter {
     bytes: u64,
     /// Received bytes of the last seconds.
     recent: VecDeque<(Instant, u64)>,
     heard: bool,
 }
 
-impl ThroughputMeter {
+impl HaThroughputMeter {
     fn count(&mut self, node: &HaContext, bytes: u64) {
         self.bytes += bytes;
         self.heard = true;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::pop::queue::QueueLeases;
-use broker_core::pop::{PopQueueId, PopSource};
+use broker_core::pop::queue::QueuePopLeases;
+use broker_core::pop::{PopQueueId, PopTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
@@ -57,15 +57,19 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
     let mut all = Vec::with_capacity(pairs.len());
     for (group, topic) in pairs {
         let is_popped = broker.leases.find(&group, &topic).is_some();
-        let sources: &[PopSource] = if is_popped {
-            &[PopSource::Topic, PopSource::Retry, PopSource::RetryV2]
+        let sources: &[PopTopicKind] = if is_popped {
+            &[
+                PopTopicKind::Topic,
+                PopTopicKind::Retry,
+                PopTopicKind::RetryV2,
+            ]
         } else {
-            &[PopSource::Topic]
+            &[PopTopicKind::Topic]
         };
         let found = sources.iter().filter_map(|source| {
             let (mut backlog, first) = measure(broker, &group, &topic, *source)?;
             let stored = source.topic(&group, &topic);
-            let age = |first: OldestMessage| {
+            let age = |first: OldestBacklogMessage| {
                 let in_time = broker.node.clock.monotonic() < deadline;
                 in_time.then(|| first.age_ms(broker, &stored))
             };
@@ -85,9 +89,9 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
 /// The first of several messages in the log, in different queues of a topic: position, queue,
 /// offset there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct OldestMessage(Option<(i64, i32, i64)>);
+struct OldestBacklogMessage(Option<(i64, i32, i64)>);
 
-impl OldestMessage {
+impl OldestBacklogMessage {
     /// Looks at the messages of a queue from `offset` to `end`.
     fn add(&mut self, broker: &BrokerState, topic: &str, queue_id: i32, offset: i64, end: i64) {
         // Older messages are deleted.
@@ -109,9 +113,9 @@ impl OldestMessage {
 }
 
 #[derive(Default)]
-struct OldestMessages {
-    unacknowledged: OldestMessage,
-    unread: OldestMessage,
+struct OldestBacklogMessages {
+    unacknowledged: OldestBacklogMessage,
+    unread: OldestBacklogMessage,
 }
 
 /// Everything but the ages. Returns `None` if there is no such topic.
@@ -119,14 +123,14 @@ fn measure(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    source: PopSource,
-) -> Option<(ConsumerLag, OldestMessages)> {
+    source: PopTopicKind,
+) -> Option<(ConsumerLag, OldestBacklogMessages)> {
     let stored = &*source.topic(group, topic);
     let config = &broker.metadata.topics.get(stored)?.config;
     let committed = broker.metadata.offsets.offsets(group, stored);
     let leases = broker.leases.find(group, topic);
     let (mut ready, mut in_flight) = (0, 0);
-    let mut firsts = OldestMessages::default();
+    let mut firsts = OldestBacklogMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let end = broker.store.max_offset(stored, id);
         let on_lease = leases.as_ref().and_then(|leases| {
@@ -152,7 +156,7 @@ fn measure(
     let backlog = ConsumerLag {
         group: group.to_owned(),
         topic: topic.to_owned(),
-        is_retry: source != PopSource::Topic,
+        is_retry: source != PopTopicKind::Topic,
         ready,
         in_flight,
         lag_ms: None,
@@ -163,7 +167,7 @@ fn measure(
 
 /// The first message that is not acknowledged, the first that nobody has got, and the number of
 /// messages on lease.
-fn of_leases(queue: &QueueLeases) -> (i64, i64, i64) {
+fn of_leases(queue: &QueuePopLeases) -> (i64, i64, i64) {
     let in_flight = i64::try_from(queue.messages()).unwrap_or(i64::MAX);
     (queue.committable_offset(), queue.next(), in_flight)
 }

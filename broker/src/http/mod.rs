@@ -7,24 +7,24 @@ mod upstream_metrics;
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use broker_core::node::LifecyclePhase;
+use broker_core::node::BrokerLifecyclePhase;
 use parking_lot::Mutex;
 
-use crate::context::AdminContext;
+use crate::context::BrokerServices;
 
 /// The state behind the probes. It exists before the store is opened and until after it is closed.
 #[derive(Default)]
-pub struct ProbeState {
-    context: OnceLock<Weak<AdminContext>>,
-    server: Mutex<Option<remoting::http::ProbeServer>>,
+pub struct HealthProbeState {
+    context: OnceLock<Weak<BrokerServices>>,
+    server: Mutex<Option<remoting::http::HealthProbeServer>>,
 }
 
-impl ProbeState {
-    pub(crate) fn keep(&self, server: Option<remoting::http::ProbeServer>) {
+impl HealthProbeState {
+    pub(crate) fn keep(&self, server: Option<remoting::http::HealthProbeServer>) {
         *self.server.lock() = server;
     }
 
-    pub(crate) fn attach(&self, context: &Arc<AdminContext>) {
+    pub(crate) fn attach(&self, context: &Arc<BrokerServices>) {
         let _ = self.context.set(Arc::downgrade(context));
     }
 
@@ -32,12 +32,12 @@ impl ProbeState {
         drop(self.server.lock().take());
     }
 
-    fn context(&self) -> Option<Arc<AdminContext>> {
+    fn context(&self) -> Option<Arc<BrokerServices>> {
         self.context.get()?.upgrade()
     }
 }
 
-impl remoting::http::HealthCheck for ProbeState {
+impl remoting::http::HealthCheck for HealthProbeState {
     fn live(&self) -> Result<(), String> {
         match self.context().and_then(|c| c.state.store.poisoned()) {
             // Only a restart helps, because it recovers the store from disk.
@@ -48,7 +48,7 @@ impl remoting::http::HealthCheck for ProbeState {
 
     fn started(&self) -> Result<(), String> {
         match self.context() {
-            Some(context) if context.state.node.phase() != LifecyclePhase::Starting => Ok(()),
+            Some(context) if context.state.node.phase() != BrokerLifecyclePhase::Starting => Ok(()),
             _ => Err("the store is being opened".to_owned()),
         }
     }

@@ -21,7 +21,7 @@ use remoting::metrics::{MetricLabels, MetricsPage};
 use super::lag::{self, ConsumerLag};
 
 pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
-    let mut limit = CardinalityLimit::new(broker);
+    let mut limit = MetricCardinalityLimit::new(broker);
     broker_itself(page, broker);
     traffic(page, broker, &mut limit);
     connections(page, broker, &mut limit);
@@ -39,12 +39,12 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
 }
 
 /// Keeps the response small on a broker with very many topics or groups.
-struct CardinalityLimit {
+struct MetricCardinalityLimit {
     most: usize,
     left_out: Vec<(MetricLabels, usize)>,
 }
 
-impl CardinalityLimit {
+impl MetricCardinalityLimit {
     fn new(broker: &BrokerState) -> Self {
         let most = broker.node.config().metrics_otel_cardinality_limit;
         Self {
@@ -97,7 +97,7 @@ fn is_system(broker: &BrokerState, topic: &str, group: &str) -> String {
     (broker.metadata.topics.is_system_topic(topic) || is_system_group(group)).to_string()
 }
 
-fn traffic(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+fn traffic(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let stats = &broker.node.stats;
     let labels = |topic: &str| {
         let known = broker.metadata.topics.get(topic);
@@ -169,7 +169,7 @@ fn client(info: &ClientChannelInfo) -> MetricLabels {
     ]
 }
 
-fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let producers = broker.clients.producers.all();
     page.gauges(
         "rocketmq_producer_connections",
@@ -201,7 +201,7 @@ fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Cardina
     );
 }
 
-fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let pairs = limit.cut("backlogs", lag::pairs(broker));
     let backlogs = lag::backlogs(broker, pairs);
     let rows = |value: fn(&ConsumerLag) -> Option<i64>| {
@@ -302,7 +302,7 @@ fn storage(page: &mut MetricsPage, broker: &BrokerState) {
 }
 
 /// Messages that wait for a delay level or for a time of their own.
-fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let (timer_seconds, unread) = broker.timers.delivery_lag();
     page.gauge(
         "rocketmq_timer_enqueue_lag",

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::REVIVE_TOPIC_PREFIX;
-use broker_core::pop::PopSource;
+use broker_core::pop::PopTopicKind;
 use broker_core::pop::queue::MAX_BATCH;
 use protocol::json;
-use protocol::message::{RecordView, property};
+use protocol::message::{MessageRecordView, property};
 use serde::Deserialize;
 use store::PutError;
 
@@ -211,7 +211,7 @@ fn finish_queue(
             let bytes = u64::try_from(*position)
                 .ok()
                 .and_then(|at| store.record_at(at));
-            let record = bytes.as_deref().map(RecordView::parse);
+            let record = bytes.as_deref().map(MessageRecordView::parse);
             let is_read = record.is_some_and(|record| {
                 record.is_ok_and(|record| {
                     let tag = record.property(property::TAGS).unwrap_or_default();
@@ -258,7 +258,7 @@ fn copy_back(
         let Some(settings) = broker.metadata.groups.find(&key.group) else {
             continue;
         };
-        let original = [PopSource::Retry, PopSource::RetryV2]
+        let original = [PopTopicKind::Retry, PopTopicKind::RetryV2]
             .iter()
             .find_map(|source| source.original(&key.group, &key.topic))
             .unwrap_or(&key.topic);
@@ -273,7 +273,7 @@ fn copy_back(
                 );
                 continue;
             };
-            let Ok(record) = RecordView::parse(&bytes) else {
+            let Ok(record) = MessageRecordView::parse(&bytes) else {
                 continue;
             };
             let copy = || {
@@ -335,7 +335,11 @@ fn copy_back(
         "messages that were popped from Apache's broker and not acknowledged are handed out again"
     );
     for (key, _) in ended {
-        for source in [PopSource::Retry, PopSource::RetryV2, PopSource::Topic] {
+        for source in [
+            PopTopicKind::Retry,
+            PopTopicKind::RetryV2,
+            PopTopicKind::Topic,
+        ] {
             if let Some(topic) = source.original(&key.group, &key.topic) {
                 broker.held.wake_pop(topic, &key.group);
                 break;

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use parking_lot::{Condvar, Mutex};
-use protocol::message::{RecordView, property};
+use protocol::message::{MessageRecordView, property};
 use store::{
-    CompactionScan, ConsumeQueue, NewestRecord, PutError, PutMessage, TagsCode, error_chain,
+    CompactionScan, ConsumeQueue, NewestRecordOfKey, PutError, PutMessage, TagsCode, error_chain,
 };
 
 use super::properties::{remove_properties, tags_code};
@@ -62,7 +62,7 @@ enum CompactionError {
 
 /// The part of the log that may be deleted.
 #[derive(Clone, Copy, Debug, Default)]
-struct ReleasedLogRange {
+struct DeletableCommitLogRange {
     below: u64,
     /// `Store::truncation_count` at that time. If visible records were cut off later, newer records
     /// of some keys may be gone.
@@ -71,13 +71,13 @@ struct ReleasedLogRange {
 
 /// How much deletions gain while the disk is short of space.
 #[derive(Debug, Default)]
-struct CompactionYield {
+struct CompactionSpaceGain {
     deletable: u64,
     copied: u64,
     pause_until: Option<Duration>,
 }
 
-impl CompactionYield {
+impl CompactionSpaceGain {
     /// Notes that so many bytes can be deleted after so many were copied. If that was more than
     /// three quarters of a whole log, there is a pause.
     fn note(&mut self, deletable: u64, copied: u64, log: u64, now: Duration) {
@@ -99,7 +99,7 @@ impl CompactionYield {
 
 #[derive(Debug, Default)]
 struct CompactionSignal {
-    released: ReleasedLogRange,
+    released: DeletableCommitLogRange,
     /// The end of a file that should be deleted.
     wanted: Option<u64>,
 }
@@ -112,7 +112,7 @@ pub(crate) struct CompactionService {
     worker: ServiceThread,
     /// Bytes that were copied since the start.
     copied: AtomicU64,
-    gain: Mutex<CompactionYield>,
+    gain: Mutex<CompactionSpaceGain>,
 }
 
 impl CompactionService {
@@ -148,7 +148,7 @@ impl CompactionService {
             return true;
         }
         let mut signal = self.signal.lock();
-        let ReleasedLogRange { below, cuts } = signal.released;
+        let DeletableCommitLogRange { below, cuts } = signal.released;
         if below >= log.end && cuts == self.state.store.truncation_count() {
             return true;
         }
@@ -193,7 +193,7 @@ impl CompactionService {
 
     /// Makes sure that each key with a record below the result has a newer one behind it, or is
     /// deleted. `wanted` is the least result.
-    fn release(&self, wanted: u64) -> Result<ReleasedLogRange, CompactionError> {
+    fn release(&self, wanted: u64) -> Result<DeletableCommitLogRange, CompactionError> {
         let BrokerState {
             store,
             metadata,
@@ -228,7 +228,7 @@ impl CompactionService {
         }
         // The newer records must be on disk before the older ones go.
         if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
-            Ok(ReleasedLogRange { below, cuts })
+            Ok(DeletableCommitLogRange { below, cuts })
         } else {
             Err(CompactionError::NotSynced)
         }
@@ -315,7 +315,7 @@ impl CompactionService {
             let found = self.state.store.read_records(&places, &mut bytes);
             let mut copies = Vec::with_capacity(batch.len());
             for (record, place) in batch.iter().zip(found) {
-                match place.and_then(|place| RecordView::parse(&bytes[place]).ok()) {
+                match place.and_then(|place| MessageRecordView::parse(&bytes[place]).ok()) {
                     Some(view) => copies.push((*record, view)),
                     None => {
                         tracing::error!(
@@ -340,7 +340,7 @@ impl CompactionService {
         &self,
         queue: &Arc<ConsumeQueue>,
         newest: &CompactionScan<'_>,
-        mut records: Vec<(NewestRecord, RecordView<'_>)>,
+        mut records: Vec<(NewestRecordOfKey, MessageRecordView<'_>)>,
     ) -> Result<u64, CompactionError> {
         let store = &self.state.store;
         let mut tries = 0;
@@ -385,9 +385,9 @@ impl CompactionService {
 }
 
 /// The number of these records that are copied together, at least one.
-fn batch_len(records: &[NewestRecord]) -> usize {
+fn batch_len(records: &[NewestRecordOfKey]) -> usize {
     let mut bytes = 0;
-    let fits = |record: &&NewestRecord| {
+    let fits = |record: &&NewestRecordOfKey| {
         bytes += u64::from(record.size);
         bytes <= BATCH_BYTES
     };
@@ -396,7 +396,7 @@ fn batch_len(records: &[NewestRecord]) -> usize {
 }
 
 /// The properties of a copy. It does not enter the light queues that have the message already.
-fn own_properties<'a>(record: &RecordView<'a>) -> Cow<'a, [u8]> {
+fn own_properties<'a>(record: &MessageRecordView<'a>) -> Cow<'a, [u8]> {
     const NAMES: &str = "INNER_MULTI_DISPATCH";
     if record.property(NAMES).is_none() {
         return Cow::Borrowed(record.properties);
@@ -408,7 +408,7 @@ fn own_properties<'a>(record: &RecordView<'a>) -> Cow<'a, [u8]> {
 
 fn copy_of<'a>(
     queue: &'a Arc<ConsumeQueue>,
-    record: &RecordView<'a>,
+    record: &MessageRecordView<'a>,
     properties: &'a [u8],
 ) -> PutMessage<'a> {
     let text = |name| {
@@ -442,7 +442,7 @@ mod tests {
     #[test]
     fn a_log_that_only_copies_itself_pauses() {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut gain = CompactionYield::default();
+        let mut gain = CompactionSpaceGain::default();
         for _ in 0..4 {
             gain.note(25, 10, 100, SECOND);
         }

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_core::BrokerState;
-use broker_core::ack::PendingAck;
+use broker_core::ack::PendingSendAck;
 use bytes::BytesMut;
 use remoting::Connection;
-use store::Watermarks;
+use store::CommitLogWatermarks;
 
 /// Limit of socket reads in one turn, so that a thread that always has work still ends its turns.
 const MAX_READS: usize = 64;
@@ -30,15 +30,15 @@ const MAX_BYTES: usize = 128 * 1024;
 
 /// Sends the responses right after a write. Responses whose position is not reached yet have to
 /// wait.
-pub struct AckWriter<'a> {
+pub struct SendAckWriter<'a> {
     broker: &'a BrokerState,
-    marks: Watermarks,
+    marks: CommitLogWatermarks,
     replicated: u64,
     now: Instant,
     queued: bool,
 }
 
-impl<'a> AckWriter<'a> {
+impl<'a> SendAckWriter<'a> {
     /// Reads the watermarks once for all responses.
     pub fn new(broker: &'a BrokerState) -> Self {
         Self {
@@ -54,13 +54,13 @@ impl<'a> AckWriter<'a> {
     pub fn write_acks(
         &mut self,
         connection: &Arc<Connection>,
-        responses: impl Iterator<Item = PendingAck>,
+        responses: impl Iterator<Item = PendingSendAck>,
         out: &mut BytesMut,
         ids: &mut String,
     ) {
         let broker = self.broker;
         let writer = broker.acks.writer();
-        for PendingAck { level, answer } in responses {
+        for PendingSendAck { level, answer } in responses {
             let ready = if level.reached(&self.marks, self.replicated) >= answer.end {
                 Some(broker.acks.check_epoch(answer))
             } else {
@@ -92,16 +92,16 @@ impl<'a> AckWriter<'a> {
 thread_local! {
     /// Whether this thread is a worker with the hook.
     static TELLS: Cell<bool> = const { Cell::new(false) };
-    static TURN: RefCell<WriteBatch> = RefCell::default();
+    static TURN: RefCell<GroupCommitBatch> = RefCell::default();
 }
 
 #[derive(Default)]
-struct WriteBatch {
+struct GroupCommitBatch {
     /// The broker whose log must be written; `None` while nothing was appended.
     broker: Option<Arc<BrokerState>>,
     /// The connections of the responses, each with the number of its responses.
     connections: Vec<(Arc<Connection>, usize)>,
-    answers: Vec<PendingAck>,
+    answers: Vec<PendingSendAck>,
     reads: usize,
     bytes: usize,
     out: BytesMut,
@@ -126,12 +126,12 @@ pub fn is_worker() -> bool {
 pub fn enqueue(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    answers: &mut Vec<PendingAck>,
+    answers: &mut Vec<PendingSendAck>,
 ) -> bool {
     if !TELLS.get() {
         return false;
     }
-    let another = |turn: &WriteBatch| {
+    let another = |turn: &GroupCommitBatch| {
         turn.broker
             .as_ref()
             .is_some_and(|b| !Arc::ptr_eq(b, broker))
@@ -181,19 +181,19 @@ pub fn end() {
     // tokio does not catch panics of the hook, and the worker thread must survive.
     if catch_unwind(AssertUnwindSafe(|| turn.run())).is_err() {
         tracing::error!("writing and answering the sends of one turn panicked");
-        turn = WriteBatch::default();
+        turn = GroupCommitBatch::default();
     }
     TURN.set(turn);
 }
 
-impl WriteBatch {
+impl GroupCommitBatch {
     fn run(&mut self) {
         (self.reads, self.bytes) = (0, 0);
         let Some(broker) = self.broker.take() else {
             return;
         };
         broker.store.drive();
-        let mut round = AckWriter::new(&broker);
+        let mut round = SendAckWriter::new(&broker);
         let mut answers = self.answers.drain(..);
         for (connection, count) in self.connections.drain(..) {
             self.out.clear();

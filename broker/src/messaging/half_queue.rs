@@ -8,12 +8,12 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use broker_core::BrokerState;
-use broker_core::ack::AckLevel;
+use broker_core::ack::SendAckLevel;
 use broker_core::metadata::topic::{
     TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC, Topic,
 };
-use broker_core::transaction::{FinishHalfOutcome, HalfMessageState};
-use protocol::message::{RecordView, property, sys_flag};
+use broker_core::transaction::{FinishHalfMessageOutcome, HalfMessageState};
+use protocol::message::{MessageRecordView, property, sys_flag};
 use protocol::response_code;
 use smallvec::SmallVec;
 use store::{AppendResult, PutError};
@@ -29,7 +29,7 @@ pub(crate) struct EndedTransaction {
     /// Its end in the log.
     pub(crate) end: u64,
     /// What the response waits for.
-    pub(crate) level: AckLevel,
+    pub(crate) level: SendAckLevel,
 }
 
 impl MessageAppender<'_> {
@@ -42,15 +42,15 @@ impl MessageAppender<'_> {
         let table = &self.broker.half_messages;
         let end = self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
         let undo = match table.finish(half.offset, end) {
-            FinishHalfOutcome::Now(undo) => undo,
-            FinishHalfOutcome::NoSuchMessage => {
+            FinishHalfMessageOutcome::Now(undo) => undo,
+            FinishHalfMessageOutcome::NoSuchMessage => {
                 return Err(RequestError::system_error("no such half message"));
             }
             // The first decision may not be on disk yet, so this response also waits for the log.
-            FinishHalfOutcome::Already => {
+            FinishHalfMessageOutcome::Already => {
                 return Ok(self.ended(false, self.broker.store.appended()));
             }
-            FinishHalfOutcome::NotKnown => {
+            FinishHalfMessageOutcome::NotKnown => {
                 return Err(RequestError::new(
                     response_code::SYSTEM_BUSY,
                     "the half messages are being read from the log",
@@ -75,7 +75,7 @@ impl MessageAppender<'_> {
         let record = &half.record;
         let op_topic =
             system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
-        let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
+        let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
         let properties = String::from_utf8_lossy(record.properties);
         let seen = scan(properties.as_bytes());
         let mut messages: SmallVec<[InnerMessage<'_>; 4]> = SmallVec::new();
@@ -152,11 +152,13 @@ pub(super) fn move_half_messages(
             HalfMessageMove::GiveUp => String::from_utf8_lossy(half.record.properties),
         })
         .collect();
-    let ops: Vec<OpMessages> = moves
+    let ops: Vec<TransactionOpMessages> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageMove::Check(times) => OpMessages::of_moved(half, *times),
-            HalfMessageMove::Forward | HalfMessageMove::GiveUp => OpMessages::of_moved(half, 0),
+            HalfMessageMove::Check(times) => TransactionOpMessages::of_moved(half, *times),
+            HalfMessageMove::Forward | HalfMessageMove::GiveUp => {
+                TransactionOpMessages::of_moved(half, 0)
+            }
         })
         .collect();
     let mut messages = Vec::with_capacity(moves.len() * 2);
@@ -184,7 +186,7 @@ fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
 /// (RESUME_CHECK_HALF_MESSAGE). It usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
 pub(crate) fn resume(
     broker: &BrokerState,
-    record: RecordView<'_>,
+    record: MessageRecordView<'_>,
 ) -> Result<AppendResult, RequestError> {
     let refuse = |why: &str| {
         RequestError::system_error(format!(
@@ -207,10 +209,10 @@ pub(crate) fn resume(
             .is_some()
     {
         match broker.half_messages.finish(half.offset, end) {
-            FinishHalfOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
-            FinishHalfOutcome::Now(undo) => Some(undo),
-            FinishHalfOutcome::Already => return Err(refuse("its transaction has ended")),
-            FinishHalfOutcome::NotKnown => {
+            FinishHalfMessageOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
+            FinishHalfMessageOutcome::Now(undo) => Some(undo),
+            FinishHalfMessageOutcome::Already => return Err(refuse("its transaction has ended")),
+            FinishHalfMessageOutcome::NotKnown => {
                 return Err(refuse("the half messages are being read from the log"));
             }
         }
@@ -222,7 +224,7 @@ pub(crate) fn resume(
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
         let properties = lossy(half.resumed_properties());
         let mut messages = vec![copy_of(&record, &half_topic, &properties)];
-        let ops = OpMessages::new(&half, HalfMessageState::Finished, 0);
+        let ops = TransactionOpMessages::new(&half, HalfMessageState::Finished, 0);
         if undo.is_some() {
             ops.push(&mut messages, broker, &op_topic);
         }
@@ -238,12 +240,12 @@ pub(crate) fn resume(
 
 /// The op messages for one half message. There is one for each offset, because 4.9 reads only one
 /// offset from each.
-struct OpMessages {
+struct TransactionOpMessages {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
 }
 
-impl OpMessages {
+impl TransactionOpMessages {
     fn new(half: &HalfMessage<'_>, fate: HalfMessageState, check_times: i32) -> Self {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.own.to_string());

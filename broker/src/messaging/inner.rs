@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
-use protocol::message::{RecordView, set_property};
+use protocol::message::{MessageRecordView, set_property};
 use smallvec::SmallVec;
 use store::{
-    AppendPriority, AppendResult, ConsumeQueue, MessageStore, PutError, PutMessage, TIMER_TOPIC,
-    TagsCode,
+    AppendResult, ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage,
+    TIMER_TOPIC, TagsCode,
 };
 
 use super::properties::{scan, tags_code};
-use super::timers::{TimerRules, out_ms, set_target};
+use super::timers::{DeliveryTimeLimits, out_ms, set_target};
 
 /// A message that the broker stores itself, with all its properties.
 #[derive(Clone, Copy)]
@@ -47,7 +47,7 @@ pub(crate) struct InnerMessage<'a> {
 
 /// A copy of a message for the first queue of another topic.
 pub(super) fn copy_of<'a>(
-    record: &RecordView<'a>,
+    record: &MessageRecordView<'a>,
     topic: &'a Topic,
     properties: &'a str,
 ) -> InnerMessage<'a> {
@@ -111,7 +111,7 @@ pub(super) fn append_inner(
     broker: &BrokerState,
     messages: &[InnerMessage<'_>],
 ) -> Result<AppendResult, PutError> {
-    let mut placed: SmallVec<[MessagePlacement<'_>; 4]> = SmallVec::new();
+    let mut placed: SmallVec<[TargetQueueAndProperties<'_>; 4]> = SmallVec::new();
     for message in messages {
         placed.push(place(broker, message)?);
     }
@@ -134,11 +134,11 @@ pub(super) fn append_inner(
             keys: placed.keys,
         })
         .collect();
-    append(&broker.store, AppendPriority::FollowUp, &puts)
+    append(&broker.store, DiskReservePriority::FollowUp, &puts)
 }
 
 /// The queue and the properties under which a message is stored.
-struct MessagePlacement<'a> {
+struct TargetQueueAndProperties<'a> {
     queue: Arc<ConsumeQueue>,
     properties: Cow<'a, [u8]>,
     tags_code: TagsCode,
@@ -149,7 +149,7 @@ struct MessagePlacement<'a> {
 fn place<'a>(
     broker: &BrokerState,
     message: &InnerMessage<'a>,
-) -> Result<MessagePlacement<'a>, PutError> {
+) -> Result<TargetQueueAndProperties<'a>, PutError> {
     let seen = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
     let levels = broker.schedule.levels();
@@ -168,7 +168,7 @@ fn place<'a>(
         // commit.
         let may_wait = broker.timers.settings().enabled && message.topic.may_be_sent_to;
         let slot = if seen.timer && may_wait {
-            let rules = TimerRules::new(broker, &broker.node.config());
+            let rules = DeliveryTimeLimits::new(broker, &broker.node.config());
             out_ms(&properties, broker.node.clock.now_ms(), &rules)
                 .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))?
         } else {
@@ -187,7 +187,7 @@ fn place<'a>(
             ),
         }
     };
-    Ok(MessagePlacement {
+    Ok(TargetQueueAndProperties {
         queue,
         properties,
         tags_code,
@@ -199,7 +199,7 @@ fn place<'a>(
 /// Appends either all messages or none.
 pub(super) fn append(
     store: &MessageStore,
-    priority: AppendPriority,
+    priority: DiskReservePriority,
     messages: &[PutMessage<'_>],
 ) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {

@@ -6,11 +6,11 @@
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::LEASE_TOPIC;
-use broker_core::pop::queue::{LeaseChange, PopBatchId, QueueLeases};
-use broker_core::pop::record::LeaseRecordWriter;
-use broker_core::pop::{PopQueueId, PopSource};
+use broker_core::pop::queue::{PopBatchId, PopLeaseChange, QueuePopLeases};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::Bytes;
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::response_code;
 use store::{AppendResult, PutError};
 
@@ -34,7 +34,7 @@ pub(crate) struct LeasedMessageRef<'a> {
 pub(crate) fn acknowledge(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
-    writer: &mut LeaseRecordWriter,
+    writer: &mut PopLeaseRecordWriter,
 ) -> bool {
     let Some(consumption) = broker.leases.find(claim.group, claim.topic) else {
         return false;
@@ -66,7 +66,7 @@ pub(crate) fn extend(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
     invisible_ms: i64,
-    writer: &mut LeaseRecordWriter,
+    writer: &mut PopLeaseRecordWriter,
 ) -> Option<PopBatchId> {
     let consumption = broker.leases.find(claim.group, claim.topic)?;
     let mut book = consumption.lock()?;
@@ -99,7 +99,7 @@ pub(crate) fn is_acknowledged(broker: &BrokerState, claim: &LeasedMessageRef<'_>
 fn is(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
-    so: impl FnOnce(&QueueLeases) -> bool,
+    so: impl FnOnce(&QueuePopLeases) -> bool,
 ) -> bool {
     let Some(consumption) = broker.leases.find(claim.group, claim.topic) else {
         return false;
@@ -118,7 +118,7 @@ pub(crate) fn renew(
     topic: &str,
     (queue, batch): (PopQueueId, PopBatchId),
     invisible_ms: i64,
-    writer: &mut LeaseRecordWriter,
+    writer: &mut PopLeaseRecordWriter,
 ) -> bool {
     let Some(consumption) = broker.leases.find(group, topic) else {
         return false;
@@ -145,15 +145,15 @@ pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
     topic: &str,
-    (id, leases): (PopQueueId, &mut QueueLeases),
+    (id, leases): (PopQueueId, &mut QueuePopLeases),
     next: i64,
 ) {
     if leases.is_idle() && leases.next() == next {
         return;
     }
-    let change = LeaseChange::Restarted { next };
+    let change = PopLeaseChange::Restarted { next };
     leases.apply(&change);
-    let mut writer = LeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordWriter::default();
     writer.push(group, topic, id, &change);
     if let Err(error) = store(broker, &mut writer) {
         tracing::warn!(group, topic, %error, "a reset offset is lost if the broker stops now");
@@ -167,7 +167,7 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
         return;
     };
     let id = PopQueueId {
-        source: PopSource::Topic,
+        source: PopTopicKind::Topic,
         id: queue_id,
     };
     if let Some(mut book) = consumption.lock()
@@ -180,10 +180,10 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
 
 /// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
 pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
-    let mut writer = LeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordWriter::default();
     broker.leases.remove_queues(|group, topic, id| {
         if group == deleted {
-            writer.push(group, topic, id, &LeaseChange::CLEARED);
+            writer.push(group, topic, id, &PopLeaseChange::CLEARED);
         }
         group == deleted
     });
@@ -198,7 +198,7 @@ pub(super) fn commit(
     group: &str,
     topic: &str,
     id: PopQueueId,
-    leases: &QueueLeases,
+    leases: &QueuePopLeases,
 ) {
     let stored = id.source.topic(group, topic);
     let offsets = &broker.metadata.offsets;
@@ -209,7 +209,7 @@ pub(super) fn commit(
 /// changes.
 pub(crate) fn store(
     broker: &BrokerState,
-    writer: &mut LeaseRecordWriter,
+    writer: &mut PopLeaseRecordWriter,
 ) -> Result<Option<AppendResult>, PutError> {
     if writer.is_empty() {
         return Ok(None);
@@ -239,6 +239,6 @@ pub(crate) fn record_at(
     let (phy_offset, ..) = *units.first()?;
     let bytes = broker.store.record_at(u64::try_from(phy_offset).ok()?)?;
     // The log may begin after this offset.
-    let is_it = RecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
+    let is_it = MessageRecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
     is_it.then_some(bytes)
 }

@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 use broker_core::filter::SubscriptionFilter;
-use broker_core::longpolling::{PopInterest, SuspendedPopGuard};
+use broker_core::longpolling::{SuspendedPopCriteria, SuspendedPopGuard};
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{
-    LeaseChange, MAX_BATCH, OrderedBatchInfo, OrderedPopDecision, PopBatchId, QueueLeases,
+    MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
 };
-use broker_core::pop::record::LeaseRecordWriter;
-use broker_core::pop::{GroupTopicLeases, LeaseQueues, PopQueueId, PopSource};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId, PopTopicKind};
 use bytes::BytesMut;
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
-    AppendPriority, AppendResult, ConsumeQueue, GetMessageOutcome, GetMessageRequest,
+    AppendResult, ConsumeQueue, DiskReservePriority, GetMessageOutcome, GetMessageRequest,
     GetMessageResult, GetMessageStatus, PutError, PutMessage, TagsCode,
 };
 use tokio::sync::oneshot;
@@ -44,7 +44,7 @@ const RETRIES_FIRST: u32 = 5;
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// A checked pop.
-pub(crate) struct PopJob {
+pub(crate) struct ValidatedPopRequest {
     pub(crate) group: Box<str>,
     pub(crate) topic: Arc<Topic>,
     /// `None` for any queue.
@@ -73,7 +73,7 @@ pub(crate) struct PopResult {
     pub(crate) records: BytesMut,
     /// End of the leases in the log. The response waits until the log is written up to here.
     pub(crate) end: u64,
-    /// The value of `AckTable::epoch` before the leases were appended.
+    /// The value of `PendingSendAckTable::epoch` before the leases were appended.
     pub(crate) era: u64,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct PoppedQueueBatch {
 
 /// The result of one look at the queues.
 #[derive(Debug)]
-pub(crate) enum PopAttempt {
+pub(crate) enum PopAttemptOutcome {
     Popped(Box<PopResult>),
     Nothing,
     /// Nothing that the consumer wants was found so far, but there are more messages.
@@ -114,7 +114,7 @@ pub(crate) enum EmptyPopReason {
 /// Hands out messages, or waits for them until the deadline. Ends early if the consumer has gone.
 pub(crate) async fn pop(
     broker: &Arc<BrokerState>,
-    job: &Arc<PopJob>,
+    job: &Arc<ValidatedPopRequest>,
     deadline: Instant,
     is_there: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
@@ -127,18 +127,20 @@ pub(crate) async fn pop(
             return Err(EmptyPopReason::Nothing);
         }
         let found = match attempt(broker, job) {
-            PopAttempt::Disk(queue) => on_disk(broker, job, queue).await,
+            PopAttemptOutcome::Disk(queue) => on_disk(broker, job, queue).await,
             found => found,
         };
         match found {
-            PopAttempt::Popped(popped) => return Ok(*popped),
-            PopAttempt::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
-            PopAttempt::Nothing if is_last => return Err(EmptyPopReason::Nothing),
-            PopAttempt::Nothing => {}
-            PopAttempt::More | PopAttempt::Disk(_) if Instant::now() >= search_until => {
+            PopAttemptOutcome::Popped(popped) => return Ok(*popped),
+            PopAttemptOutcome::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
+            PopAttemptOutcome::Nothing if is_last => return Err(EmptyPopReason::Nothing),
+            PopAttemptOutcome::Nothing => {}
+            PopAttemptOutcome::More | PopAttemptOutcome::Disk(_)
+                if Instant::now() >= search_until =>
+            {
                 return Err(EmptyPopReason::Nothing);
             }
-            PopAttempt::More | PopAttempt::Disk(_) => {
+            PopAttemptOutcome::More | PopAttemptOutcome::Disk(_) => {
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -152,8 +154,11 @@ pub(crate) async fn pop(
     }
 }
 
-fn register<'a>(broker: &'a BrokerState, job: &PopJob) -> Option<SuspendedPopGuard<'a>> {
-    broker.held.register_pop(PopInterest {
+fn register<'a>(
+    broker: &'a BrokerState,
+    job: &ValidatedPopRequest,
+) -> Option<SuspendedPopGuard<'a>> {
+    broker.held.register_pop(SuspendedPopCriteria {
         group: job.group.clone(),
         topic: job.topic.name().into(),
         queue_id: job.queue_id,
@@ -162,25 +167,33 @@ fn register<'a>(broker: &'a BrokerState, job: &PopJob) -> Option<SuspendedPopGua
     })
 }
 
-async fn on_disk(broker: &Arc<BrokerState>, job: &Arc<PopJob>, queue: PopQueueId) -> PopAttempt {
+async fn on_disk(
+    broker: &Arc<BrokerState>,
+    job: &Arc<ValidatedPopRequest>,
+    queue: PopQueueId,
+) -> PopAttemptOutcome {
     let (found, result) = oneshot::channel();
     let (state, popping) = (Arc::clone(broker), Arc::clone(job));
     let taken = broker.pools.cold_reads.run(move || {
         let attempt = attempt_with_disk(&state, &popping, queue);
-        if let Err(PopAttempt::Popped(popped)) = found.send(attempt) {
+        if let Err(PopAttemptOutcome::Popped(popped)) = found.send(attempt) {
             release_undelivered(&state, &popping, &popped);
         }
     });
     if taken {
-        result.await.unwrap_or(PopAttempt::Nothing)
+        result.await.unwrap_or(PopAttemptOutcome::Nothing)
     } else {
-        PopAttempt::Refused(busy())
+        PopAttemptOutcome::Refused(busy())
     }
 }
 
 /// Frees messages soon, because their consumer has gone.
-pub(crate) fn release_undelivered(broker: &BrokerState, job: &PopJob, popped: &PopResult) {
-    let mut writer = LeaseRecordWriter::default();
+pub(crate) fn release_undelivered(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    popped: &PopResult,
+) {
+    let mut writer = PopLeaseRecordWriter::default();
     let after = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
     for part in &popped.parts {
         for offset in &part.offsets {
@@ -200,19 +213,19 @@ pub(crate) fn release_undelivered(broker: &BrokerState, job: &PopJob, popped: &P
 }
 
 /// Looks for messages in memory and hands them out.
-pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
+pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> PopAttemptOutcome {
     if !broker.leases.is_loaded() || broker.leases.is_full() {
-        return PopAttempt::Nothing;
+        return PopAttemptOutcome::Nothing;
     }
     let consumption = broker.leases.open(&job.group, job.topic.name());
     let Some(mut book) = consumption.lock() else {
-        return PopAttempt::Nothing;
+        return PopAttemptOutcome::Nothing;
     };
     let Some(lease_topic) = broker.metadata.topics.get(LEASE_TOPIC) else {
         // It is created there.
         let id = job.queue_id.unwrap_or(0);
-        let source = PopSource::Topic;
-        return PopAttempt::Disk(PopQueueId { source, id });
+        let source = PopTopicKind::Topic;
+        return PopAttemptOutcome::Disk(PopQueueId { source, id });
     };
     book.asked = Some(broker.node.clock.monotonic());
     let mut hand = PopCollector::new(broker, job);
@@ -220,13 +233,13 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
     let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, turn);
     'sources: for (source, topic) in sources(broker, job, turn, highest_first) {
         let queues = topic.config.read_queue_nums.max(0);
-        let only = job.queue_id.filter(|_| source == PopSource::Topic);
+        let only = job.queue_id.filter(|_| source == PopTopicKind::Topic);
         let first = only.unwrap_or_else(|| i32::try_from(turn % 65_536).unwrap_or(0));
         for at in 0..only.map_or(queues, |_| 1.min(queues)) {
             if hand.is_full() {
                 break 'sources;
             }
-            let id = if highest_first && source == PopSource::Topic {
+            let id = if highest_first && source == PopTopicKind::Topic {
                 queues - 1 - at
             } else {
                 (first + at) % queues
@@ -241,7 +254,7 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
             };
             if !hand.read(&mut book, queue_id, &topic, queue) {
                 if hand.parts.is_empty() {
-                    return PopAttempt::Disk(queue_id);
+                    return PopAttemptOutcome::Disk(queue_id);
                 }
                 break 'sources;
             }
@@ -252,7 +265,7 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
 
 /// Whether this pop begins with the highest queue, which has the messages with the highest
 /// priority. `priority.factor` of the group is the share of such pops in percent.
-fn reads_by_priority(broker: &BrokerState, job: &PopJob, turn: u32) -> bool {
+fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, turn: u32) -> bool {
     const ALWAYS: u32 = 100;
     let attributes = &job.topic.config.attributes;
     if attributes.get("message.type").map(String::as_str) != Some("PRIORITY") {
@@ -266,18 +279,18 @@ fn reads_by_priority(broker: &BrokerState, job: &PopJob, turn: u32) -> bool {
 /// The topics from which the group pops: this one, and the retry topics for it that exist.
 fn sources(
     broker: &BrokerState,
-    job: &PopJob,
+    job: &ValidatedPopRequest,
     turn: u32,
     retries_last: bool,
-) -> SmallVec<[(PopSource, Arc<Topic>); 3]> {
+) -> SmallVec<[(PopTopicKind, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
     let mut found = SmallVec::new();
     // The topic may have been deleted or created again while the pop was waiting.
     let Some(topic) = topics.get(job.topic.name()) else {
         return found;
     };
-    found.push((PopSource::Topic, Arc::clone(topic)));
-    for source in [PopSource::Retry, PopSource::RetryV2] {
+    found.push((PopTopicKind::Topic, Arc::clone(topic)));
+    for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
         if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name())) {
             found.push((source, Arc::clone(topic)));
         }
@@ -289,13 +302,13 @@ fn sources(
 }
 
 /// Removes the mark that a queue is being read, also after a panic.
-struct QueueReadGuard<'a> {
+struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
-    consumption: &'a GroupTopicLeases,
+    consumption: &'a GroupTopicPopLeases,
     queue: PopQueueId,
 }
 
-impl Drop for QueueReadGuard<'_> {
+impl Drop for PopQueueReadGuard<'_> {
     fn drop(&mut self) {
         let Some(mut book) = self.consumption.lock() else {
             return;
@@ -303,27 +316,32 @@ impl Drop for QueueReadGuard<'_> {
         book.being_read.remove(&self.queue);
         if std::mem::take(&mut book.missed) {
             drop(book);
-            let GroupTopicLeases { topic, group, .. } = self.consumption;
+            let GroupTopicPopLeases { topic, group, .. } = self.consumption;
             self.broker.held.wake_pop(topic, group);
         }
     }
 }
 
 /// Looks for messages in one queue, also on disk, and hands them out. It never returns
-/// [`PopAttempt::Nothing`] for a queue without messages, because there are other queues. Blocks.
-fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueueId) -> PopAttempt {
+/// [`PopAttemptOutcome::Nothing`] for a queue without messages, because there are other queues.
+/// Blocks.
+fn attempt_with_disk(
+    broker: &Arc<BrokerState>,
+    job: &ValidatedPopRequest,
+    queue_id: PopQueueId,
+) -> PopAttemptOutcome {
     let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none();
     let lease_topic = match own_topic(broker, LEASE_TOPIC) {
-        Ok(_) if is_new => return PopAttempt::More,
+        Ok(_) if is_new => return PopAttemptOutcome::More,
         Ok(topic) => topic,
-        Err(error) => return PopAttempt::Refused(leases::refusal(&error)),
+        Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
     let name = queue_id.source.topic(&job.group, job.topic.name());
     let Some(topic) = broker.metadata.topics.get(&name) else {
-        return PopAttempt::Nothing;
+        return PopAttemptOutcome::Nothing;
     };
     let Some(Ok(queue)) = topic.queue(&broker.store, queue_id.id) else {
-        return PopAttempt::Nothing;
+        return PopAttemptOutcome::Nothing;
     };
     let offsets = &broker.metadata.offsets;
     let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
@@ -337,7 +355,7 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
         .map_or(i32::MAX, |group| group.retry_max_times);
     let (from, turn) = {
         let Some(mut book) = consumption.lock() else {
-            return PopAttempt::Nothing;
+            return PopAttemptOutcome::Nothing;
         };
         // A deletion takes this lock after it has changed the table, and removes offsets
         // afterwards.
@@ -347,7 +365,7 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
             .get(&name)
             .is_some_and(|current| Arc::ptr_eq(&current, &topic))
         {
-            return PopAttempt::More;
+            return PopAttemptOutcome::More;
         }
         if let Some(first) = first
             && offsets.query(&job.group, &name, queue_id.id).is_none()
@@ -355,7 +373,7 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
             offsets.commit(&job.group, &name, queue_id.id, first);
         }
         let Some(leases) = hand.position(&mut book, queue_id, &topic, queue) else {
-            return PopAttempt::More;
+            return PopAttemptOutcome::More;
         };
         let from = leases.next();
         let turn = hand.turn(leases);
@@ -374,17 +392,17 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
                 let moved = dead_letters.run(&exhausted);
                 broker.leases.wake_reviver();
                 return moved.map_or_else(
-                    |error| PopAttempt::Refused(leases::refusal(&error)),
-                    |()| PopAttempt::More,
+                    |error| PopAttemptOutcome::Refused(leases::refusal(&error)),
+                    |()| PopAttemptOutcome::More,
                 );
             }
         }
         if turn == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
-            return PopAttempt::More;
+            return PopAttemptOutcome::More;
         }
         (from, turn)
     };
-    let being_read = QueueReadGuard {
+    let being_read = PopQueueReadGuard {
         broker,
         consumption: &consumption,
         queue: queue_id,
@@ -399,18 +417,18 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
         hand.records = records;
     }
     let Some(mut book) = consumption.lock() else {
-        return PopAttempt::Nothing;
+        return PopAttemptOutcome::Nothing;
     };
-    let is_same = |leases: &&mut QueueLeases| leases.next() == from && hand.turn(leases) == turn;
+    let is_same = |leases: &&mut QueuePopLeases| leases.next() == from && hand.turn(leases) == turn;
     let Some(leases) = book.queues.get_mut(&queue_id).filter(is_same) else {
         // The offset was reset meanwhile, or a message was acknowledged.
         drop(book);
-        return PopAttempt::More;
+        return PopAttemptOutcome::More;
     };
     match result {
         Some(result) if result.status == GetMessageStatus::ServiceNotAvailable => {
             drop(book);
-            return PopAttempt::Nothing;
+            return PopAttemptOutcome::Nothing;
         }
         Some(result) => hand.take(&mut book, queue_id, queue, &result, 0),
         None => {
@@ -431,16 +449,21 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
     drop(book);
     drop(being_read);
     match attempt {
-        PopAttempt::Nothing => PopAttempt::More,
+        PopAttemptOutcome::Nothing => PopAttemptOutcome::More,
         attempt => attempt,
     }
 }
 
 /// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read
 /// from disk.
-fn first_offset(broker: &BrokerState, job: &PopJob, id: PopQueueId, queue: &ConsumeQueue) -> i64 {
+fn first_offset(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    id: PopQueueId,
+    queue: &ConsumeQueue,
+) -> i64 {
     let (min, max) = (queue.min_offset(), queue.max_offset());
-    if min >= max || id.source != PopSource::Topic || !job.from_last {
+    if min >= max || id.source != PopTopicKind::Topic || !job.from_last {
         return min.min(max);
     }
     // If the queue is young, the consumer was probably started before its first message.
@@ -455,12 +478,12 @@ fn first_offset(broker: &BrokerState, job: &PopJob, id: PopQueueId, queue: &Cons
 /// What was found for one pop so far.
 struct PopCollector<'a> {
     broker: &'a BrokerState,
-    job: &'a PopJob,
+    job: &'a ValidatedPopRequest,
     pop_time: i64,
     records: BytesMut,
     parts: SmallVec<[PoppedQueueBatch; 4]>,
-    changes: SmallVec<[(PopQueueId, LeaseChange); 4]>,
-    writer: LeaseRecordWriter,
+    changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
+    writer: PopLeaseRecordWriter,
     count: usize,
     rest: i64,
     /// A queue has messages that were not looked at.
@@ -468,7 +491,7 @@ struct PopCollector<'a> {
 }
 
 impl<'a> PopCollector<'a> {
-    fn new(broker: &'a BrokerState, job: &'a PopJob) -> Self {
+    fn new(broker: &'a BrokerState, job: &'a ValidatedPopRequest) -> Self {
         Self {
             broker,
             job,
@@ -476,7 +499,7 @@ impl<'a> PopCollector<'a> {
             records: BytesMut::new(),
             parts: SmallVec::new(),
             changes: SmallVec::new(),
-            writer: LeaseRecordWriter::default(),
+            writer: PopLeaseRecordWriter::default(),
             count: 0,
             rest: 0,
             has_more: false,
@@ -491,7 +514,7 @@ impl<'a> PopCollector<'a> {
         self.pop_time.saturating_add(self.job.invisible_ms)
     }
 
-    fn turn(&self, leases: &QueueLeases) -> OrderedPopDecision {
+    fn turn(&self, leases: &QueuePopLeases) -> OrderedPopDecision {
         match &self.job.attempt {
             Some(attempt) => leases.next_ordered(attempt, self.pop_time),
             None => OrderedPopDecision::Next(leases.next()),
@@ -508,7 +531,7 @@ impl<'a> PopCollector<'a> {
             max_bytes: MAX_BYTES.saturating_sub(self.records.len()),
             // As in upstream, retries are filtered by tags but not by SQL92.
             filter: match &self.job.filter {
-                SubscriptionFilter::Sql(_) if id.source != PopSource::Topic => {
+                SubscriptionFilter::Sql(_) if id.source != PopTopicKind::Topic => {
                     store::MessageFilter::All
                 }
                 filter => filter.as_filter(),
@@ -520,11 +543,11 @@ impl<'a> PopCollector<'a> {
     /// the group has never read from the queue and the disk is needed to decide where it begins.
     fn position<'b>(
         &mut self,
-        book: &'b mut LeaseQueues,
+        book: &'b mut PopLeaseQueues,
         id: PopQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
-    ) -> Option<&'b mut QueueLeases> {
+    ) -> Option<&'b mut QueuePopLeases> {
         let offsets = &self.broker.metadata.offsets;
         let group = &*self.job.group;
         let (reset, mut committed) = offsets.position(group, topic.name(), id.id);
@@ -539,7 +562,7 @@ impl<'a> PopCollector<'a> {
             );
         }
         let needs_disk =
-            self.job.from_last && id.source == PopSource::Topic && queue.max_offset() > 0;
+            self.job.from_last && id.source == PopTopicKind::Topic && queue.max_offset() > 0;
         if committed.is_none() && !needs_disk {
             let first = first_offset(self.broker, self.job, id, queue);
             offsets.commit(group, topic.name(), id.id, first);
@@ -549,7 +572,7 @@ impl<'a> PopCollector<'a> {
         let leases = book
             .queues
             .entry(id)
-            .or_insert_with(|| QueueLeases::new(committed));
+            .or_insert_with(|| QueuePopLeases::new(committed));
         if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
@@ -563,7 +586,7 @@ impl<'a> PopCollector<'a> {
     /// Reads the next messages of a queue from memory. Returns false if they are on disk.
     fn read(
         &mut self,
-        book: &mut LeaseQueues,
+        book: &mut PopLeaseQueues,
         id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
@@ -620,7 +643,7 @@ impl<'a> PopCollector<'a> {
     /// Prepares the leases for what was read from a queue. The records begin at `start`.
     fn take(
         &mut self,
-        book: &mut LeaseQueues,
+        book: &mut PopLeaseQueues,
         id: PopQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
@@ -636,10 +659,14 @@ impl<'a> PopCollector<'a> {
         };
         let found = records(&self.records[start..]).map_while(Result::ok);
         let offsets: Vec<i64> = found.map(|record| record.queue_offset).collect();
-        let order = self.job.attempt.as_ref().map(|attempt| OrderedBatchInfo {
-            attempt: attempt.clone(),
-            repeats: Box::default(),
-        });
+        let order = self
+            .job
+            .attempt
+            .as_ref()
+            .map(|attempt| OrderedPopBatchInfo {
+                attempt: attempt.clone(),
+                repeats: Box::default(),
+            });
         let rest = (queue.max_offset() - next).max(0);
         self.rest += rest;
         let Some(leases) = book.queues.get_mut(&id) else {
@@ -662,13 +689,13 @@ impl<'a> PopCollector<'a> {
         self.add(id, change, offsets, Box::default(), start);
     }
 
-    fn take_again(&mut self, book: &mut LeaseQueues, id: PopQueueId, messages: &[(i64, u16)]) {
+    fn take_again(&mut self, book: &mut PopLeaseQueues, id: PopQueueId, messages: &[(i64, u16)]) {
         let Some(leases) = book.queues.get(&id) else {
             return;
         };
         let offsets: Vec<i64> = messages.iter().map(|(offset, _)| *offset).collect();
         let repeats: Box<[u16]> = messages.iter().map(|(_, repeats)| *repeats).collect();
-        let order = OrderedBatchInfo {
+        let order = OrderedPopBatchInfo {
             attempt: self.job.attempt.clone().unwrap_or_default(),
             repeats: repeats.clone(),
         };
@@ -680,7 +707,7 @@ impl<'a> PopCollector<'a> {
     fn add(
         &mut self,
         queue: PopQueueId,
-        change: Option<LeaseChange>,
+        change: Option<PopLeaseChange>,
         offsets: Vec<i64>,
         repeats: Box<[u16]>,
         start: usize,
@@ -692,7 +719,7 @@ impl<'a> PopCollector<'a> {
         let (group, topic) = (&*self.job.group, self.job.topic.name());
         self.writer.push(group, topic, queue, &change);
         self.count += offsets.len();
-        if let LeaseChange::Leased { id, .. } = &change {
+        if let PopLeaseChange::Leased { id, .. } = &change {
             self.parts.push(PoppedQueueBatch {
                 queue,
                 batch: *id,
@@ -707,28 +734,28 @@ impl<'a> PopCollector<'a> {
     /// Stores the leases, and then they count.
     fn finish(
         mut self,
-        consumption: &GroupTopicLeases,
-        book: &mut LeaseQueues,
+        consumption: &GroupTopicPopLeases,
+        book: &mut PopLeaseQueues,
         topic: &Topic,
-    ) -> PopAttempt {
+    ) -> PopAttemptOutcome {
         let broker = self.broker;
         let era = broker.acks.epoch();
         let mut end = 0;
         if !self.writer.is_empty() {
             match append_leases(broker, topic, self.writer.body()) {
                 Ok(appended) => end = appended.end,
-                Err(error) => return PopAttempt::Refused(leases::refusal(&error)),
+                Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
             }
         }
         if self.parts.is_empty() {
             return if self.has_more {
-                PopAttempt::More
+                PopAttemptOutcome::More
             } else {
-                PopAttempt::Nothing
+                PopAttemptOutcome::Nothing
             };
         }
         let offsets = &broker.metadata.offsets;
-        let GroupTopicLeases { group, topic, .. } = consumption;
+        let GroupTopicPopLeases { group, topic, .. } = consumption;
         for (id, change) in self.changes.drain(..) {
             if let Some(leases) = book.queues.get_mut(&id) {
                 leases.apply(&change);
@@ -746,7 +773,7 @@ impl<'a> PopCollector<'a> {
         if self.rest > 0 || self.has_more || may_leave_queues {
             broker.held.wake_pop(topic, group);
         }
-        PopAttempt::Popped(Box::new(PopResult {
+        PopAttemptOutcome::Popped(Box::new(PopResult {
             pop_time: self.pop_time,
             rest: self.rest,
             parts: self.parts,
@@ -779,12 +806,12 @@ pub(super) fn append_leases(
         unique_key: "",
         keys: "",
     };
-    append(&broker.store, AppendPriority::Essential, &[message])
+    append(&broker.store, DiskReservePriority::Essential, &[message])
 }
 
 /// Whether the group would find a message now. In an ordered queue, no other consumer may have
 /// messages.
-fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
+fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
     let known = broker.leases.find(&job.group, job.topic.name());
     let book = known.as_ref().and_then(|consumption| consumption.lock());
     let now = broker.node.clock.now_ms();
@@ -792,7 +819,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
         .into_iter()
         .any(|(source, topic)| {
             job.queue_id
-                .filter(|_| source == PopSource::Topic)
+                .filter(|_| source == PopTopicKind::Topic)
                 .map_or(0..topic.config.read_queue_nums, |id| id..id + 1)
                 .any(|id| {
                     let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
@@ -823,7 +850,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
 /// consumers are waiting.
 pub(crate) async fn wait_for_message(
     broker: &Arc<BrokerState>,
-    job: &PopJob,
+    job: &ValidatedPopRequest,
     wait: Duration,
 ) -> (bool, bool) {
     let deadline = tokio::time::Instant::now() + wait;
@@ -845,7 +872,7 @@ pub(crate) async fn wait_for_message(
 
 /// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones.
 /// Blocks.
-pub(crate) fn peek(broker: &Arc<BrokerState>, job: &PopJob) -> (BytesMut, i64) {
+pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
     let known = broker.leases.find(&job.group, job.topic.name());
     let mut hand = PopCollector::new(broker, job);
     let name = job.topic.name();
@@ -858,11 +885,11 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &PopJob) -> (BytesMut, i64) {
             continue;
         };
         let queue_id = PopQueueId {
-            source: PopSource::Topic,
+            source: PopTopicKind::Topic,
             id,
         };
         let book = known.as_ref().and_then(|consumption| consumption.lock());
-        let next = book.and_then(|book| book.queues.get(&queue_id).map(QueueLeases::next));
+        let next = book.and_then(|book| book.queues.get(&queue_id).map(QueuePopLeases::next));
         let committed = || broker.metadata.offsets.query(&job.group, name, id);
         let next = next.or_else(committed).unwrap_or(0).max(queue.min_offset());
         let mut after = next;

@@ -14,7 +14,7 @@ use crate::request_error::RequestError;
 
 /// What the broker looks at among a message's properties; texts as places within them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ScannedProperties {
+pub(super) struct ScannedMessageProperties {
     pub(super) tags: Range<usize>,
     pub(super) keys: Range<usize>,
     pub(super) unique_key: Range<usize>,
@@ -31,11 +31,15 @@ pub(super) struct ScannedProperties {
 /// What was seen in the last messages of a connection. A producer repeats its properties, but for a
 /// few values.
 #[derive(Debug, Default)]
-pub(super) struct PropertyScanCache([(Option<NonZeroU32>, ScannedProperties); 4]);
+pub(super) struct MessagePropertyScanCache([(Option<NonZeroU32>, ScannedMessageProperties); 4]);
 
-impl PropertyScanCache {
+impl MessagePropertyScanCache {
     /// [`scan`], unless the properties have a known layout, see `SendHeader::append_properties`.
-    pub(super) fn scan(&mut self, layout: Option<NonZeroU32>, bytes: &[u8]) -> ScannedProperties {
+    pub(super) fn scan(
+        &mut self,
+        layout: Option<NonZeroU32>,
+        bytes: &[u8],
+    ) -> ScannedMessageProperties {
         let Some(number) = layout else {
             return scan(bytes);
         };
@@ -54,9 +58,9 @@ impl PropertyScanCache {
 }
 
 /// Looks at the properties. What it says of UNIQ_KEY, KEYS and TAGS must follow from their places
-/// alone, see [`PropertyScanCache`].
-pub(super) fn scan(bytes: &[u8]) -> ScannedProperties {
-    let mut seen = ScannedProperties::default();
+/// alone, see [`MessagePropertyScanCache`].
+pub(super) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
+    let mut seen = ScannedMessageProperties::default();
     let mut at = 0;
     while at < bytes.len() {
         let name_end = next_separator(bytes, at);

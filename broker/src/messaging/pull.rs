@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 use broker_core::cold_reads::ColdReadLimits;
-use broker_core::longpolling::{PullJob, SuspendedPull};
+use broker_core::longpolling::{SuspendedPull, ValidatedPullRequest};
 use broker_core::metadata::subscription::is_system_group;
 use broker_core::node::role::ReplicaRole;
 use bytes::BytesMut;
@@ -24,19 +24,19 @@ use store::{GetMessageOutcome, GetMessageResult, GetMessageStatus};
 const COLD_PAUSE: Duration = Duration::from_secs(1);
 
 /// Result of one attempt to answer a pull.
-enum PullAttempt {
+enum PullAttemptOutcome {
     Answered,
-    Wait(PullJob),
-    Cold(PullJob),
+    Wait(ValidatedPullRequest),
+    Cold(ValidatedPullRequest),
 }
 
 thread_local! {
     /// The header of the last response that this thread wrote.
-    static HEADER: RefCell<PullHeaderBuffer> = RefCell::default();
+    static HEADER: RefCell<PullResponseHeaderBuffer> = RefCell::default();
 }
 
 #[derive(Default)]
-struct PullHeaderBuffer {
+struct PullResponseHeaderBuffer {
     bytes: BytesMut,
     /// Its length without the digits of the numbers that differ from response to response.
     rest: usize,
@@ -63,7 +63,7 @@ struct PullResponseDraft<'o> {
 }
 
 impl<'o> PullResponseDraft<'o> {
-    fn begin(out: &'o mut BytesMut, job: &PullJob) -> Self {
+    fn begin(out: &'o mut BytesMut, job: &ValidatedPullRequest) -> Self {
         let (min, max) = (job.queue.min_offset(), job.queue.max_offset());
         let next = job.offset.saturating_add(job.max_count.into()).min(max);
         let header =
@@ -89,7 +89,7 @@ impl<'o> PullResponseDraft<'o> {
 
     fn finish(self, response: &PullResponse<'_>) {
         let len = self.records_len();
-        HEADER.with_borrow_mut(|PullHeaderBuffer { bytes, rest }| {
+        HEADER.with_borrow_mut(|PullResponseHeaderBuffer { bytes, rest }| {
             bytes.clear();
             encode_pull_response(bytes, response, len);
             let offsets = [
@@ -115,18 +115,18 @@ impl<'o> PullResponseDraft<'o> {
 pub(crate) fn serve(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    job: PullJob,
+    job: ValidatedPullRequest,
     out: &mut BytesMut,
 ) {
     match run(broker, job, out, true) {
-        PullAttempt::Answered => {}
-        PullAttempt::Cold(job) => read_cold(broker, connection, job),
-        PullAttempt::Wait(job) => {
+        PullAttemptOutcome::Answered => {}
+        PullAttemptOutcome::Cold(job) => read_cold(broker, connection, job),
+        PullAttemptOutcome::Wait(job) => {
             let wait = job.suspend.unwrap_or_default();
             if let Some(job) = broker.held.hold(connection, job, Instant::now() + wait) {
                 // The pull was not kept, because a message arrived meanwhile or the connection is
                 // closed. Try once more, without waiting.
-                if let PullAttempt::Cold(job) = run(broker, job, out, false) {
+                if let PullAttemptOutcome::Cold(job) = run(broker, job, out, false) {
                     read_cold(broker, connection, job);
                 }
             }
@@ -157,10 +157,10 @@ pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
     for held in woken {
         out.clear();
         match run(broker, held.job, &mut out, false) {
-            PullAttempt::Answered | PullAttempt::Wait(_) => {
+            PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
                 held.connection.send_encoded(&out);
             }
-            PullAttempt::Cold(job) => read_cold(broker, &held.connection, job),
+            PullAttemptOutcome::Cold(job) => read_cold(broker, &held.connection, job),
         }
     }
 }
@@ -175,7 +175,7 @@ pub(crate) fn cold_read_limits(config: &BrokerConfig) -> ColdReadLimits {
 
 /// Whether this pull asks for an old message, and its group has read too many of them. May read
 /// from disk.
-fn exceeds_cold_read_limit(broker: &BrokerState, job: &PullJob) -> bool {
+fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     let config = broker.node.config();
     let now = broker.node.clock.monotonic();
     config.cold_data_flow_control_enable
@@ -188,7 +188,11 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &PullJob) -> bool {
 
 /// Slows down a group that has read too much. A push consumer is told to try again later. A pull
 /// consumer may not do that, so its pull waits and then gets one message.
-fn throttle(broker: &Arc<BrokerState>, connection: &Arc<Connection>, mut job: PullJob) {
+fn throttle(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    mut job: ValidatedPullRequest,
+) {
     let members = broker.clients.consumers.group(&job.group);
     let is_push = members.is_some_and(|members| !members.is_pull());
     let permit = Arc::clone(&broker.cold_reads.held).try_acquire_owned();
@@ -213,7 +217,7 @@ fn throttle(broker: &Arc<BrokerState>, connection: &Arc<Connection>, mut job: Pu
     });
 }
 
-fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: PullJob) {
+fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: ValidatedPullRequest) {
     read_from_disk(broker, connection, job, false);
 }
 
@@ -221,7 +225,7 @@ fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: PullJ
 fn read_from_disk(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    job: PullJob,
+    job: ValidatedPullRequest,
     has_waited: bool,
 ) {
     let busy = RemotingCommand::error(
@@ -272,7 +276,12 @@ fn read_from_disk(
     }
 }
 
-fn run(broker: &Arc<BrokerState>, job: PullJob, out: &mut BytesMut, may_wait: bool) -> PullAttempt {
+fn run(
+    broker: &Arc<BrokerState>,
+    job: ValidatedPullRequest,
+    out: &mut BytesMut,
+    may_wait: bool,
+) -> PullAttemptOutcome {
     if let Some(target) =
         broker
             .metadata
@@ -287,17 +296,17 @@ fn run(broker: &Arc<BrokerState>, job: PullJob, out: &mut BytesMut, may_wait: bo
             job.suggest.1,
             (target, min_offset, max_offset),
         ));
-        return PullAttempt::Answered;
+        return PullAttemptOutcome::Answered;
     }
     let draft = PullResponseDraft::begin(out, &job);
     let result = match broker.store.get_message(&job.request(), draft.out) {
         GetMessageOutcome::Cold => {
             draft.discard();
-            return PullAttempt::Cold(job);
+            return PullAttemptOutcome::Cold(job);
         }
         GetMessageOutcome::Done(result) if outlived_log(&job, &result) => {
             draft.discard();
-            return PullAttempt::Cold(job);
+            return PullAttemptOutcome::Cold(job);
         }
         GetMessageOutcome::Done(result) => result,
     };
@@ -307,16 +316,16 @@ fn run(broker: &Arc<BrokerState>, job: PullJob, out: &mut BytesMut, may_wait: bo
     {
         broker.node.stats.get_missed();
         draft.discard();
-        return PullAttempt::Wait(job);
+        return PullAttemptOutcome::Wait(job);
     }
     answer(broker, &job, &result, draft);
-    PullAttempt::Answered
+    PullAttemptOutcome::Answered
 }
 
 /// Whether the consumer was running while this master lost messages that it had read. Upstream
 /// sends it to the end of the queue, past the messages that came since
 /// (`DefaultMessageStore.getMessage`).
-fn outlived_log(job: &PullJob, result: &GetMessageResult) -> bool {
+fn outlived_log(job: &ValidatedPullRequest, result: &GetMessageResult) -> bool {
     job.outlived_log && result.status == GetMessageStatus::OffsetOverflowBadly
 }
 
@@ -361,7 +370,11 @@ struct PullResponseFields {
     next: i64,
 }
 
-fn verdict(broker: &BrokerState, job: &PullJob, result: &GetMessageResult) -> PullResponseFields {
+fn verdict(
+    broker: &BrokerState,
+    job: &ValidatedPullRequest,
+    result: &GetMessageResult,
+) -> PullResponseFields {
     let (code, remark) = code(result, job.offset);
     let lags = result.suggest_pulling_from_slave;
     let verdict = PullResponseFields {
@@ -438,7 +451,7 @@ fn on_a_slave(
 
 fn answer(
     broker: &BrokerState,
-    job: &PullJob,
+    job: &ValidatedPullRequest,
     result: &GetMessageResult,
     draft: PullResponseDraft<'_>,
 ) {
@@ -468,7 +481,7 @@ fn answer(
 }
 
 fn response<'a>(
-    job: &PullJob,
+    job: &ValidatedPullRequest,
     code: i32,
     remark: &'a str,
     suggest: i64,

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::ack::AckLevel;
+use broker_core::ack::SendAckLevel;
 use broker_core::metadata::topic::{
     AutoCreateTopicParams, MAX_TOPIC_BYTES, SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable,
     perm,
@@ -23,15 +23,15 @@ use protocol::message::{batch_messages, push_property, set_property};
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::SmallVec;
-use store::{AppendPriority, AppendResult, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
-    PropertyScanCache, ScannedProperties, close_properties, remove_properties, scan,
+    MessagePropertyScanCache, ScannedMessageProperties, close_properties, remove_properties, scan,
     strip_broker_properties, tags_code,
 };
 use super::timers::{
-    KEPT_PROPERTY_BYTES, RecallHandle, TIMER_PROPERTIES, TimerRules, out_ms, set_target,
+    DeliveryTimeLimits, KEPT_PROPERTY_BYTES, RecallHandle, TIMER_PROPERTIES, out_ms, set_target,
 };
 use super::transactions;
 use crate::request_error::RequestError;
@@ -48,7 +48,7 @@ const TRANSACTION_BITS: i32 = 0xC;
 
 /// A request of a producer: one message, or a batch of messages in one body.
 #[derive(Clone, Copy)]
-pub(crate) struct ProducerRequest<'a> {
+pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) header: &'a SendHeader<'a>,
     pub(crate) body: &'a [u8],
     /// Whether the body is a batch.
@@ -67,15 +67,15 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
     /// How durable the message must be before the response is sent.
-    pub(crate) level: AckLevel,
+    pub(crate) level: SendAckLevel,
     /// The response code of that answer: success, or SLAVE_NOT_AVAILABLE.
     pub(crate) code: i32,
     /// With which the producer decides on the message later.
-    pub(crate) ticket: Option<MessageHandle>,
+    pub(crate) ticket: Option<TransactionOrRecallHandle>,
 }
 
 /// What a producer needs to decide on its message later.
-pub(crate) enum MessageHandle {
+pub(crate) enum TransactionOrRecallHandle {
     /// The id of the transaction.
     Transaction(Box<str>),
     /// The handle to recall a message that waits for its delivery time.
@@ -91,23 +91,23 @@ pub(crate) struct MessageAppender<'a> {
 }
 
 /// Buffers that are reused for the next message, to avoid allocations.
-pub(crate) struct PutBuffers {
+pub(crate) struct PutMessageBuffers {
     properties: Vec<u8>,
-    seen: PropertyScanCache,
+    seen: MessagePropertyScanCache,
     random: u32,
 }
 
-impl Default for PutBuffers {
+impl Default for PutMessageBuffers {
     fn default() -> Self {
         Self {
             properties: Vec::new(),
-            seen: PropertyScanCache::default(),
+            seen: MessagePropertyScanCache::default(),
             random: 0x9E37_79B9,
         }
     }
 }
 
-impl PutBuffers {
+impl PutMessageBuffers {
     /// Returns a random queue. It uses xorshift, which is good enough to spread load.
     fn random_below(&mut self, limit: i32) -> i32 {
         self.random ^= self.random << 13;
@@ -139,8 +139,8 @@ impl<'a> MessageAppender<'a> {
     /// Checks a message or a batch and appends it.
     pub(crate) fn put(
         &self,
-        scratch: &mut PutBuffers,
-        sent: &ProducerRequest<'_>,
+        scratch: &mut PutMessageBuffers,
+        sent: &ProducerSendRequest<'_>,
     ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = sent.header;
         if let Err((code, remark)) = self.broker.accepts_sends() {
@@ -193,8 +193,8 @@ impl<'a> MessageAppender<'a> {
 
     fn put_one(
         &self,
-        scratch: &mut PutBuffers,
-        sent: &ProducerRequest<'_>,
+        scratch: &mut PutMessageBuffers,
+        sent: &ProducerSendRequest<'_>,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
@@ -326,7 +326,7 @@ impl<'a> MessageAppender<'a> {
         let recall = slot.filter(|_| !topic.name().starts_with(RETRY_GROUP_TOPIC_PREFIX));
         let ticket = match recall {
             // As in upstream, the handle contains a time within the slot.
-            Some(slot) => Some(MessageHandle::Recall(
+            Some(slot) => Some(TransactionOrRecallHandle::Recall(
                 RecallHandle {
                     topic: topic.name().to_owned(),
                     broker_name: self.broker.node.name().to_owned(),
@@ -336,7 +336,7 @@ impl<'a> MessageAppender<'a> {
                 .encode()
                 .into(),
             )),
-            None => half.then(|| MessageHandle::Transaction(unique_key.into())),
+            None => half.then(|| TransactionOrRecallHandle::Transaction(unique_key.into())),
         };
         let mut stored = self.stored(topic, queue_id, seen.no_wait, appended);
         stored.ticket = ticket;
@@ -351,7 +351,7 @@ impl<'a> MessageAppender<'a> {
                 "accurate timer message is not enabled, timerWheelEnable is false",
             ));
         }
-        let rules = TimerRules::new(self.broker, self.config);
+        let rules = DeliveryTimeLimits::new(self.broker, self.config);
         out_ms(properties, self.broker.node.clock.now_ms(), &rules).map_err(|_| {
             RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
@@ -365,8 +365,8 @@ impl<'a> MessageAppender<'a> {
 
     fn put_batch(
         &self,
-        scratch: &mut PutBuffers,
-        sent: &ProducerRequest<'_>,
+        scratch: &mut PutMessageBuffers,
+        sent: &ProducerSendRequest<'_>,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
@@ -389,16 +389,16 @@ impl<'a> MessageAppender<'a> {
         if header.sys_flag & TRANSACTION_BITS != 0 {
             return Err(refuse_transaction());
         }
-        struct BatchItem<'a> {
+        struct SendBatchItem<'a> {
             flag: i32,
             body: &'a [u8],
             /// Range of this message's properties in the buffer of all properties.
             properties: Range<usize>,
-            seen: ScannedProperties,
+            seen: ScannedMessageProperties,
         }
         let all = &mut scratch.properties;
         all.clear();
-        let mut messages: SmallVec<[BatchItem<'_>; 16]> = SmallVec::new();
+        let mut messages: SmallVec<[SendBatchItem<'_>; 16]> = SmallVec::new();
         for inner in batch_messages(sent.body) {
             let inner = inner.map_err(|e| illegal(format!("the batch cannot be read: {e}")))?;
             if messages.len() == MAX_BATCH_MESSAGES {
@@ -439,7 +439,7 @@ impl<'a> MessageAppender<'a> {
             if all.len() - start > MAX_PROPERTIES_BYTES {
                 return Err(self.illegal());
             }
-            messages.push(BatchItem {
+            messages.push(SendBatchItem {
                 flag: inner.flag,
                 body: inner.body,
                 properties: start..all.len(),
@@ -478,7 +478,7 @@ impl<'a> MessageAppender<'a> {
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {
-        append(&self.broker.store, AppendPriority::Producer, messages)
+        append(&self.broker.store, DiskReservePriority::Producer, messages)
             .map_err(|e| self.map_put_error(&e))
     }
 
@@ -508,17 +508,17 @@ impl<'a> MessageAppender<'a> {
     }
 
     /// How durable the message must be before its response, and the response code of that answer.
-    pub(crate) fn level(&self, no_wait: bool, end: u64) -> (AckLevel, i32) {
+    pub(crate) fn level(&self, no_wait: bool, end: u64) -> (SendAckLevel, i32) {
         if self.broker.node.settings.dledger.is_some() {
             // In a dledger group, `Confirmed` means committed: stored as durably as the group
             // promises.
-            return (AckLevel::Confirmed, response_code::SUCCESS);
+            return (SendAckLevel::Confirmed, response_code::SUCCESS);
         }
         let flushed = self.config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
         let local = if flushed {
-            AckLevel::Flushed
+            SendAckLevel::Flushed
         } else {
-            AckLevel::Confirmed
+            SendAckLevel::Confirmed
         };
         if self.config.broker_role != BrokerRole::SyncMaster || no_wait {
             return (local, response_code::SUCCESS);
@@ -529,15 +529,18 @@ impl<'a> MessageAppender<'a> {
             return (local, response_code::SLAVE_NOT_AVAILABLE);
         }
         let level = if flushed {
-            AckLevel::FlushedReplicated
+            SendAckLevel::FlushedReplicated
         } else {
-            AckLevel::Replicated
+            SendAckLevel::Replicated
         };
         (level, response_code::SUCCESS)
     }
 
     /// The topic of the message. It is created if it does not exist and may be created.
-    fn destination(&self, sent: &ProducerRequest<'_>) -> Result<ResolvedTopic<'a>, RequestError> {
+    fn destination(
+        &self,
+        sent: &ProducerSendRequest<'_>,
+    ) -> Result<ResolvedTopic<'a>, RequestError> {
         let header = sent.header;
         let name = &*header.topic;
         let no_sends = || {
@@ -597,7 +600,10 @@ impl<'a> MessageAppender<'a> {
     }
 
     /// The dead-letter topic, if the message was retried too often.
-    fn dead_letter(&self, sent: &ProducerRequest<'_>) -> Result<Option<Arc<Topic>>, RequestError> {
+    fn dead_letter(
+        &self,
+        sent: &ProducerSendRequest<'_>,
+    ) -> Result<Option<Arc<Topic>>, RequestError> {
         let header = sent.header;
         let Some(group) = header.topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) else {
             return Ok(None);
@@ -644,7 +650,7 @@ impl<'a> MessageAppender<'a> {
     fn is_half_message(
         &self,
         header: &SendHeader<'_>,
-        seen: &ScannedProperties,
+        seen: &ScannedMessageProperties,
     ) -> Result<bool, RequestError> {
         if seen.transaction && header.reconsume_times > 0 {
             return Ok(false);

@@ -2,19 +2,22 @@
 //! one retry topic to another when a group changes between pulls and pops.
 //!
 //! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a
-//! retry topic for each topic ([`PopSource::Retry`]). A consumer that pulls reads only the first,
-//! one that pops only the second. Without this, a group that changes would leave messages behind.
+//! retry topic for each topic ([`PopTopicKind::Retry`]). A consumer that pulls reads only the
+//! first, one that pops only the second. Without this, a group that changes would leave messages
+//! behind.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{GroupTopicLeases, PopQueueId, PopSource};
+use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopTopicKind};
 use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::message::{MessageIdBuffer, RecordView, find_property, property, set_property};
+use protocol::message::{
+    MessageIdBuffer, MessageRecordView, find_property, property, set_property,
+};
 use store::PutError;
 
 use super::inner::{append_inner, copy_of, own_topic};
@@ -28,7 +31,7 @@ const MAX_BATCH_MESSAGES: usize = 64;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Properties of a returned message. The original topic and message id stay, the rest is set again.
-pub(crate) fn retry_properties(record: &RecordView<'_>, delay: i32) -> Vec<u8> {
+pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Vec<u8> {
     let mut properties = with_original_topic(record, record.topic);
     if find_property(&properties, property::ORIGIN_MESSAGE_ID).is_none() {
         let mut buffer = [0; size_of::<MessageIdBuffer>()];
@@ -49,7 +52,7 @@ pub(crate) fn retry_properties(record: &RecordView<'_>, delay: i32) -> Vec<u8> {
 
 /// The properties of a record with its original topic. Only a retry or a dead letter may name
 /// another topic than its own.
-pub(super) fn with_original_topic(record: &RecordView<'_>, topic: &[u8]) -> Vec<u8> {
+pub(super) fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> {
     let mut properties = record.properties.to_vec();
     let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
         .iter()
@@ -77,7 +80,7 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
                 popped != topic && offsets.offsets(group, popped).is_some()
             })
     };
-    [PopSource::Retry, PopSource::RetryV2]
+    [PopTopicKind::Retry, PopTopicKind::RetryV2]
         .iter()
         .map(|source| source.topic(group, topic).into_owned())
         .filter(|name| topics.get(name).is_some() && !is_shared(name))
@@ -88,7 +91,7 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
 /// became master.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     let now = broker.node.clock.monotonic();
-    let pops = |consumption: &GroupTopicLeases| {
+    let pops = |consumption: &GroupTopicPopLeases| {
         let asked = consumption.lock().and_then(|book| book.asked);
         asked.is_some_and(|asked| now.saturating_sub(asked) < POP_IDLE_TIMEOUT)
     };
@@ -114,7 +117,7 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
             if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || is_popping() {
                 continue;
             }
-            for source in [PopSource::Retry, PopSource::RetryV2] {
+            for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
                 let stored = source.topic(&group, &topic);
                 // Java's client of 5.x pulls from this topic itself if its broker assigns queues
                 // (400).
@@ -127,7 +130,7 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
 }
 
 /// Moves what a group has left in its retry topic for pops to the one that it pulls from.
-fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: PopSource) {
+fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: PopTopicKind) {
     let stored = source.topic(group, topic);
     let Some(from) = broker.metadata.topics.get(&stored) else {
         return;
@@ -152,7 +155,7 @@ fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: 
 }
 
 /// Moves what a group has left in the retry topic for pulls to those that it pops from.
-fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicLeases) {
+fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicPopLeases) {
     let group = &*consumption.group;
     let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);
@@ -168,7 +171,7 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicLeases) {
             let topic = topic
                 .and_then(|topic| std::str::from_utf8(topic).ok())
                 .unwrap_or(&consumption.topic);
-            let target = PopSource::Retry.topic(group, topic).into_owned();
+            let target = PopTopicKind::Retry.topic(group, topic).into_owned();
             Some((target, topic.to_owned()))
         });
     }
@@ -183,7 +186,7 @@ fn move_all(
     from: &Topic,
     queue_id: i32,
     next: Option<i64>,
-    target: impl Fn(&RecordView<'_>) -> Option<(String, String)>,
+    target: impl Fn(&MessageRecordView<'_>) -> Option<(String, String)>,
 ) -> Option<i64> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
     let name = from.name();
@@ -221,12 +224,12 @@ fn move_all(
 fn copy(
     broker: &Arc<BrokerState>,
     records: &[Bytes],
-    target: impl Fn(&RecordView<'_>) -> Option<(String, String)>,
+    target: impl Fn(&MessageRecordView<'_>) -> Option<(String, String)>,
 ) -> Result<(), PutError> {
     let era = broker.acks.epoch();
     let mut end = 0;
     for bytes in records {
-        let Ok(record) = RecordView::parse(bytes) else {
+        let Ok(record) = MessageRecordView::parse(bytes) else {
             continue;
         };
         let Some((target, original)) = target(&record) else {

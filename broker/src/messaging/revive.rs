@@ -7,15 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
-use broker_core::pop::queue::{LeaseChange, PopBatchId};
-use broker_core::pop::record::LeaseRecordWriter;
-use broker_core::pop::{GroupTopicLeases, LeaseQueues, LeaseTableLoader, PopQueueId, PopSource};
+use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{
+    GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader, PopQueueId, PopTopicKind,
+};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
-use protocol::message::{RecordView, find_property, set_property};
+use protocol::message::{MessageRecordView, find_property, set_property};
 use store::PutError;
 
 use super::checkpoints;
@@ -63,14 +65,14 @@ pub(crate) struct PopReviveService {
 
 /// From where the leases must be read.
 #[derive(Default)]
-struct ReviveProgress {
+struct PopReviveProgress {
     committed: i64,
     /// The next offset, and the position up to which the log must be safe before it is committed.
     proposed: Option<(i64, u64)>,
 }
 
 /// Messages of one batch whose lease has ended.
-type ExpiredBatch = (PopQueueId, PopBatchId, Vec<i64>);
+type ExpiredPopBatch = (PopQueueId, PopBatchId, Vec<i64>);
 
 impl PopReviveService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
@@ -82,8 +84,8 @@ impl PopReviveService {
 
     /// A slave that acts for its master cannot store leases, so popped messages wait for the
     /// master.
-    pub(crate) fn start(self: &Arc<Self>, target: &DeliveryTarget) -> std::io::Result<()> {
-        if matches!(target, DeliveryTarget::OtherMasters(_)) {
+    pub(crate) fn start(self: &Arc<Self>, target: &DueMessageDestination) -> std::io::Result<()> {
+        if matches!(target, DueMessageDestination::OtherMasters(_)) {
             return Ok(());
         }
         let revival = Arc::clone(self);
@@ -112,7 +114,7 @@ impl PopReviveService {
         } = &*self.state;
         let clock = &node.clock;
         let since = clock.monotonic();
-        let (mut tidied, mut progress) = (since, ReviveProgress::default());
+        let (mut tidied, mut progress) = (since, PopReviveProgress::default());
         while !self.is_stopped() {
             if !leases.is_loaded() {
                 // First wait until everything that was received from the previous master is in its
@@ -148,7 +150,7 @@ impl PopReviveService {
     }
 
     /// Restores the leases from the log. Returns false if that was interrupted.
-    fn read(&self, progress: &mut ReviveProgress) -> bool {
+    fn read(&self, progress: &mut PopReviveProgress) -> bool {
         let BrokerState {
             store,
             metadata,
@@ -166,7 +168,7 @@ impl PopReviveService {
             .unwrap_or(min)
             .min(max)
             .max(min);
-        let mut reading = LeaseTableLoader::default();
+        let mut reading = PopLeaseTableLoader::default();
         // A record that is older than the first message of its queue is about messages that are
         // gone: they have expired, or the topic was deleted and perhaps created again.
         let mut queue_starts = HashMap::new();
@@ -191,7 +193,7 @@ impl PopReviveService {
                 .into_iter()
                 .flatten()
             {
-                let record = RecordView::parse(&bytes[record]);
+                let record = MessageRecordView::parse(&bytes[record]);
                 let read = record.map(|record| {
                     reading.record(record.body, |group, topic, id| {
                         applies(record.physical_offset, group, topic, id)
@@ -212,7 +214,7 @@ impl PopReviveService {
             leases.truncate(end);
             offsets.advance(group, &stored, id.id, leases.committable_offset());
         }
-        *progress = ReviveProgress {
+        *progress = PopReviveProgress {
             committed: begin,
             proposed: None,
         };
@@ -235,7 +237,7 @@ impl PopReviveService {
                 let (ended, is_free, due) = expired(&mut book, now);
                 drop(book);
                 if is_free {
-                    let GroupTopicLeases { topic, group, .. } = &*consumption;
+                    let GroupTopicPopLeases { topic, group, .. } = &*consumption;
                     self.state.held.wake_pop(topic, group);
                 }
                 if ended.is_empty() {
@@ -266,10 +268,10 @@ impl PopReviveService {
     }
 
     /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
-    fn commit_durable(&self, consumption: &GroupTopicLeases, book: &mut LeaseQueues) -> bool {
+    fn commit_durable(&self, consumption: &GroupTopicPopLeases, book: &mut PopLeaseQueues) -> bool {
         let store = &self.state.store;
         let safe = store.flushed().min(store.confirm_offset());
-        let GroupTopicLeases { group, topic, .. } = consumption;
+        let GroupTopicPopLeases { group, topic, .. } = consumption;
         let mut is_open = false;
         for (id, leases) in &mut book.queues {
             if leases.has_moved() {
@@ -283,7 +285,7 @@ impl PopReviveService {
 
     /// Commits offsets, forgets groups without leases, and decides from where a new master must
     /// read the leases.
-    fn housekeep(&self, progress: &mut ReviveProgress) {
+    fn housekeep(&self, progress: &mut PopReviveProgress) {
         let BrokerState {
             store,
             metadata,
@@ -301,7 +303,7 @@ impl PopReviveService {
             let Some(mut book) = consumption.lock() else {
                 continue;
             };
-            let GroupTopicLeases { group, topic, .. } = &*consumption;
+            let GroupTopicPopLeases { group, topic, .. } = &*consumption;
             for (id, leases) in &mut book.queues {
                 // This also commits what was skipped because no consumer wants it.
                 leases::commit(&self.state, group, topic, *id, leases);
@@ -349,8 +351,8 @@ impl PopReviveService {
             let Some(book) = consumption.lock() else {
                 return Ok(None);
             };
-            let mut writer = LeaseRecordWriter::default();
-            let mut append = |writer: &mut LeaseRecordWriter| {
+            let mut writer = PopLeaseRecordWriter::default();
+            let mut append = |writer: &mut PopLeaseRecordWriter| {
                 if let Some(appended) = leases::store(&self.state, writer)? {
                     let first = summary.map_or(appended.queue_offset, |(first, _)| first);
                     summary = Some((first, appended.end));
@@ -375,16 +377,16 @@ impl PopReviveService {
 /// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
 pub(super) struct PopRedelivery<'a> {
     pub(super) broker: &'a BrokerState,
-    pub(super) consumption: &'a GroupTopicLeases,
+    pub(super) consumption: &'a GroupTopicPopLeases,
     /// How often the messages were retried without leaving their queue, because it is ordered.
     pub(super) retries_in_place: i32,
 }
 
 impl PopRedelivery<'_> {
     /// Blocks until the copies are written.
-    pub(super) fn run(&self, ended: &[ExpiredBatch]) -> Result<(), PutError> {
+    pub(super) fn run(&self, ended: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
-        let GroupTopicLeases { group, topic, .. } = self.consumption;
+        let GroupTopicPopLeases { group, topic, .. } = self.consumption;
         let settings = broker.metadata.groups.find(group);
         let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
         'read: for (queue, batch, offsets) in ended {
@@ -394,7 +396,7 @@ impl PopRedelivery<'_> {
                 // Without the group, nobody will ever read the copy.
                 let record = settings.as_ref().and_then(|_| {
                     let record = record_at(broker, &stored, queue.id, *offset);
-                    record.filter(|record| RecordView::parse(record).is_ok())
+                    record.filter(|record| MessageRecordView::parse(record).is_ok())
                 });
                 let Some(record) = record else {
                     gone.push(place);
@@ -419,7 +421,7 @@ impl PopRedelivery<'_> {
     }
 
     fn release(&self, places: &[(PopQueueId, PopBatchId, i64)]) -> Result<(), PutError> {
-        let mut writer = LeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordWriter::default();
         for (queue, batch, offset) in places {
             let claim = leases::LeasedMessageRef {
                 group: &self.consumption.group,
@@ -446,11 +448,11 @@ impl PopRedelivery<'_> {
             return Ok(());
         }
         let broker = self.broker;
-        let GroupTopicLeases { group, topic, .. } = self.consumption;
-        let records: Vec<RecordView<'_>> = found
+        let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+        let records: Vec<MessageRecordView<'_>> = found
             .iter()
-            .filter_map(|(_, bytes)| RecordView::parse(bytes).ok())
-            .map(|record| RecordView {
+            .filter_map(|(_, bytes)| MessageRecordView::parse(bytes).ok())
+            .map(|record| MessageRecordView {
                 reconsume_times: record.reconsume_times.max(self.retries_in_place),
                 ..record
             })
@@ -469,11 +471,11 @@ impl PopRedelivery<'_> {
             return Ok(());
         };
         // Some may have been acknowledged meanwhile.
-        let changes: Vec<Option<LeaseChange>> = found
+        let changes: Vec<Option<PopLeaseChange>> = found
             .iter()
             .map(|((queue, batch, offset), _)| book.queues.get(queue)?.release(*batch, *offset))
             .collect();
-        let mut writer = LeaseRecordWriter::default();
+        let mut writer = PopLeaseRecordWriter::default();
         let texts: Vec<_> = copies
             .iter()
             .map(|(_, properties)| String::from_utf8_lossy(properties))
@@ -532,7 +534,7 @@ impl PopRedelivery<'_> {
         error: &PutError,
     ) -> Result<(), PutError> {
         if let [((queue, batch, offset), _)] = found {
-            let GroupTopicLeases { group, topic, .. } = self.consumption;
+            let GroupTopicPopLeases { group, topic, .. } = self.consumption;
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
             let claim = leases::LeasedMessageRef {
                 group,
@@ -541,7 +543,7 @@ impl PopRedelivery<'_> {
                 batch: *batch,
                 offset: *offset,
             };
-            let mut writer = LeaseRecordWriter::default();
+            let mut writer = PopLeaseRecordWriter::default();
             leases::extend(self.broker, &claim, NOT_COPIED, &mut writer);
             return leases::store(self.broker, &mut writer).map(|_| ());
         }
@@ -553,7 +555,7 @@ impl PopRedelivery<'_> {
 
 /// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
 /// ends.
-fn expired(book: &mut LeaseQueues, now: i64) -> (Vec<ExpiredBatch>, bool, i64) {
+fn expired(book: &mut PopLeaseQueues, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
     let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
     let mut rest = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut book.queues {
@@ -574,22 +576,22 @@ pub(super) fn redelivery_topic(
     broker: &BrokerState,
     settings: &SubscriptionGroupConfig,
     topic: &str,
-    record: &RecordView<'_>,
+    record: &MessageRecordView<'_>,
     pop_time: i64,
 ) -> Result<(Arc<Topic>, Vec<u8>), PutError> {
     let group = &settings.group_name;
     let is_dead = record.reconsume_times >= settings.retry_max_times;
     let name = match (is_dead, broker.node.config().enable_retry_topic_v2) {
         (true, _) => format!("{DLQ_GROUP_TOPIC_PREFIX}{group}").into(),
-        (false, true) => PopSource::RetryV2.topic(group, topic),
-        (false, false) => PopSource::Retry.topic(group, topic),
+        (false, true) => PopTopicKind::RetryV2.topic(group, topic),
+        (false, false) => PopTopicKind::Retry.topic(group, topic),
     };
     let properties = returned_properties(record, topic, pop_time, is_dead);
     Ok((own_topic(broker, &name)?, properties))
 }
 
 fn returned_properties(
-    record: &RecordView<'_>,
+    record: &MessageRecordView<'_>,
     topic: &str,
     pop_time: i64,
     is_dead: bool,
@@ -602,7 +604,7 @@ fn returned_properties(
     if !is_dead {
         return properties;
     }
-    let returned = RecordView {
+    let returned = MessageRecordView {
         properties: &properties,
         ..*record
     };

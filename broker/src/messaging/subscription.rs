@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::filter::{SUBSCRIBE_ALL, SubscriptionFilter};
-use broker_core::longpolling::PullJob;
+use broker_core::longpolling::ValidatedPullRequest;
 use broker_core::metadata::topic::perm;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use protocol::pull::PullHeader;
 use protocol::{request_code, response_code};
 use remoting::Connection;
-use remoting::server::RequestView;
+use remoting::server::RemotingRequestView;
 
 use crate::request_error::{RequestError, forbidden};
 
@@ -42,8 +42,8 @@ pub(crate) fn check(
     broker: &Arc<BrokerState>,
     connection: &Connection,
     config: &BrokerConfig,
-    request: &RequestView<'_>,
-) -> Result<PullJob, RequestError> {
+    request: &RemotingRequestView<'_>,
+) -> Result<ValidatedPullRequest, RequestError> {
     let header = PullHeader::parse(&request.header)?;
     let role = broker.node.role.role();
     let may_read = match role {
@@ -171,7 +171,7 @@ pub(crate) fn check(
     } else {
         (0, 0)
     };
-    Ok(PullJob {
+    Ok(ValidatedPullRequest {
         opaque: request.header.opaque,
         serialize_type: request.serialize_type,
         group: group.into(),

@@ -15,14 +15,14 @@ pub(super) const KEPT_PROPERTY_BYTES: usize = 256;
 
 /// The settings for delivery times.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TimerRules {
+pub(crate) struct DeliveryTimeLimits {
     /// `timerPrecisionMs`.
     pub(crate) precision_ms: i64,
     /// `timerMaxDelaySec`, in ms.
     pub(crate) max_delay_ms: i64,
 }
 
-impl TimerRules {
+impl DeliveryTimeLimits {
     pub(crate) fn new(broker: &BrokerState, config: &BrokerConfig) -> Self {
         Self {
             precision_ms: broker.timers.settings().precision_ms,
@@ -41,7 +41,7 @@ pub(crate) struct IllegalDeliveryTime;
 pub(crate) fn out_ms(
     properties: &[u8],
     now: i64,
-    rules: &TimerRules,
+    rules: &DeliveryTimeLimits,
 ) -> Result<Option<i64>, IllegalDeliveryTime> {
     // A delivered message that a client sends again with all its properties.
     if find_property(properties, TIMER_OUT_MS).is_some() {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     const NOW: i64 = 1_797_550_880_095;
-    const RULES: TimerRules = TimerRules {
+    const RULES: DeliveryTimeLimits = DeliveryTimeLimits {
         precision_ms: 1000,
         max_delay_ms: 259_200_000,
     };

@@ -15,14 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 use broker_core::transaction::{
-    HalfOffset, HalfTableLoader, TransactionOffsets, TransactionQueueEnds,
+    HalfMessageOffsets, HalfMessageTableLoader, TransactionOffsets, TransactionQueueEnds,
 };
 use bytes::Bytes;
 use protocol::header::CheckTransactionStateRequestHeader;
-use protocol::message::{MessageId, MessageRecord, RecordView};
+use protocol::message::{MessageId, MessageRecord, MessageRecordView};
 use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::PutError;
@@ -67,12 +67,12 @@ pub(crate) struct TransactionCheckService {
 
 /// A half message that must not be checked before a time, in milliseconds since 1970.
 #[derive(Clone, Copy)]
-struct CheckImmunity {
+struct TransactionCheckImmunity {
     until: i64,
     phy_offset: u64,
 }
 
-type ImmuneMessages = HashMap<i64, CheckImmunity>;
+type CheckImmuneHalfMessages = HashMap<i64, TransactionCheckImmunity>;
 
 impl TransactionCheckService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
@@ -82,11 +82,11 @@ impl TransactionCheckService {
         }
     }
 
-    pub(crate) fn start(self: &Arc<Self>, target: DeliveryTarget) -> std::io::Result<()> {
+    pub(crate) fn start(self: &Arc<Self>, target: DueMessageDestination) -> std::io::Result<()> {
         let check = Arc::clone(self);
         self.worker.start(move || match target {
-            DeliveryTarget::OwnLog => check.run(),
-            DeliveryTarget::OtherMasters(others) => check.escape(&*others),
+            DueMessageDestination::OwnLog => check.run(),
+            DueMessageDestination::OtherMasters(others) => check.escape(&*others),
         })
     }
 
@@ -105,7 +105,7 @@ impl TransactionCheckService {
     fn run(&self) {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
-        let mut immune = ImmuneMessages::new();
+        let mut immune = CheckImmuneHalfMessages::new();
         let mut last_round = clock.monotonic();
         while !self.is_stopped() {
             if !table.is_loaded() {
@@ -159,7 +159,7 @@ impl TransactionCheckService {
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let op_end = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
-        let mut reading = HalfTableLoader::new(begin, half_end);
+        let mut reading = HalfMessageTableLoader::new(begin, half_end);
         let mut next = (begin.op - OPS_READ_AGAIN).max(store.min_offset(TRANS_OP_HALF_TOPIC, 0));
         while next < op_end && !self.is_stopped() {
             let units = store.query_consume_queue(TRANS_OP_HALF_TOPIC, 0, next, UNITS);
@@ -172,7 +172,7 @@ impl TransactionCheckService {
                     .ok()
                     .and_then(|at| store.record_at(at));
                 let Some(bytes) = bytes else { continue };
-                let Ok(op) = RecordView::parse(&bytes) else {
+                let Ok(op) = MessageRecordView::parse(&bytes) else {
                     continue;
                 };
                 for (offset, fate) in op_states(&op) {
@@ -208,7 +208,7 @@ impl TransactionCheckService {
 
     /// Checks all half messages that are open at the start of the round, up to the first that is
     /// too new.
-    fn check_round(&self, immune: &mut ImmuneMessages) -> Result<(), PutError> {
+    fn check_round(&self, immune: &mut CheckImmuneHalfMessages) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
         let round = TransactionCheckParams {
@@ -219,7 +219,7 @@ impl TransactionCheckService {
         };
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut from = 0;
-        let mut batch = HalfMoveBatch::default();
+        let mut batch = HalfMessageMoveBatch::default();
         'round: loop {
             let offsets = self.state.half_messages.open(from, end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
@@ -237,7 +237,7 @@ impl TransactionCheckService {
                 immune.remove(&offset);
                 let Some(bytes) = self.half_message_at(offset) else {
                     self.state.half_messages.mark_moved(
-                        HalfOffset {
+                        HalfMessageOffsets {
                             own: offset,
                             origin: offset,
                         },
@@ -266,7 +266,7 @@ impl TransactionCheckService {
                     }
                     TransactionCheckAction::Wait(until) => {
                         if immune.len() < MAX_IMMUNE {
-                            immune.insert(offset, CheckImmunity { until, phy_offset });
+                            immune.insert(offset, TransactionCheckImmunity { until, phy_offset });
                         }
                         continue;
                     }
@@ -287,7 +287,8 @@ impl TransactionCheckService {
         let units = store.query_consume_queue(TRANS_HALF_TOPIC, 0, offset, 1);
         let (phy_offset, ..) = *units.first()?;
         let bytes = store.record_at(u64::try_from(phy_offset).ok()?)?;
-        let is_it = RecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
+        let is_it =
+            MessageRecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
         is_it.then_some(bytes)
     }
 
@@ -302,7 +303,7 @@ impl TransactionCheckService {
     }
 
     /// Appends the copies, waits until they are in their queues, and asks the producers.
-    fn execute_batch(&self, batch: &HalfMoveBatch) -> Result<(), PutError> {
+    fn execute_batch(&self, batch: &HalfMessageMoveBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
         let moves: Vec<(HalfMessage<'_>, HalfMessageMove)> = batch
@@ -497,7 +498,7 @@ impl TransactionCheckService {
 
 /// Half messages that are copied together.
 #[derive(Default)]
-struct HalfMoveBatch {
+struct HalfMessageMoveBatch {
     moves: Vec<(Bytes, HalfMessageMove)>,
     bytes: usize,
 }

@@ -6,9 +6,10 @@
 //! `EndTransactionProcessor`.
 
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::transaction::{HalfMessageState, HalfOffset};
+use broker_core::transaction::{HalfMessageOffsets, HalfMessageState};
 use protocol::message::{
-    RecordView, find_property, property, push_property, remove_property, set_property, sys_flag,
+    MessageRecordView, find_property, property, push_property, remove_property, set_property,
+    sys_flag,
 };
 
 /// Tag of an op message (upstream `TransactionalMessageUtil.REMOVETAG`).
@@ -53,12 +54,12 @@ pub(crate) fn prepare(properties: &mut Vec<u8>, topic: &str, queue_id: i32) {
 /// A half message in the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HalfMessage<'a> {
-    pub(crate) record: RecordView<'a>,
+    pub(crate) record: MessageRecordView<'a>,
     /// The topic that it goes to when it is committed.
     pub(crate) topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) group: &'a str,
-    pub(crate) offset: HalfOffset,
+    pub(crate) offset: HalfMessageOffsets,
     /// How many times the producer was asked; `None` if never.
     check_times: Option<i32>,
 }
@@ -66,7 +67,7 @@ pub(crate) struct HalfMessage<'a> {
 impl<'a> HalfMessage<'a> {
     /// Returns `None` if the record is no half message or lacks its real topic.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let record = RecordView::parse(bytes).ok()?;
+        let record = MessageRecordView::parse(bytes).ok()?;
         (record.topic == TRANS_HALF_TOPIC.as_bytes()).then_some(())?;
         let mut half = Self::of(record)?;
         // A copy comes after its original.
@@ -75,7 +76,7 @@ impl<'a> HalfMessage<'a> {
     }
 
     /// Like [`Self::parse`], but the record may be in another topic.
-    pub(crate) fn of(record: RecordView<'a>) -> Option<Self> {
+    pub(crate) fn of(record: MessageRecordView<'a>) -> Option<Self> {
         let text = |name| std::str::from_utf8(record.property(name)?).ok();
         let number = |name| text(name)?.trim().parse().ok();
         let origin = number(property::TRAN_PREPARED_QUEUE_OFFSET).filter(|origin| *origin >= 0);
@@ -84,7 +85,7 @@ impl<'a> HalfMessage<'a> {
             topic: text(property::REAL_TOPIC)?,
             queue_id: i32::try_from(number(property::REAL_QID).unwrap_or(0)).unwrap_or(0),
             group: text(property::PGROUP).unwrap_or_default(),
-            offset: HalfOffset {
+            offset: HalfMessageOffsets {
                 own: record.queue_offset,
                 origin: origin.unwrap_or(record.queue_offset),
             },
@@ -224,7 +225,7 @@ pub(crate) fn op_properties(fate: HalfMessageState, check_times: i32) -> Vec<u8>
 /// The half messages that an op message refers to, and their states. The op messages of 4.9 contain
 /// one offset; those of 5.x contain several, each followed by a comma.
 pub(crate) fn op_states<'a>(
-    record: &RecordView<'a>,
+    record: &MessageRecordView<'a>,
 ) -> impl Iterator<Item = (i64, HalfMessageState)> + use<'a> {
     let tag = record.property(property::TAGS);
     let fate = match record.property(property::TRANSACTION_CHECK_TIMES) {
@@ -413,7 +414,7 @@ mod tests {
     fn op_messages_of_all_brokers_are_read() {
         let read = |body: &[u8], properties: &[u8]| {
             let bytes = record("RMQ_SYS_TRANS_OP_HALF_TOPIC", body, properties, 0);
-            op_states(&RecordView::parse(&bytes).unwrap()).collect::<Vec<_>>()
+            op_states(&MessageRecordView::parse(&bytes).unwrap()).collect::<Vec<_>>()
         };
         let ours = op_properties(HalfMessageState::Finished, 0);
         assert_eq!(read(b"123", &ours), [(123, HalfMessageState::Finished)]);

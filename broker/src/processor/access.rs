@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use broker_core::BrokerState;
 use broker_core::access::plain::PlainAcl;
 use broker_core::access::{
-    AccessDenied, AccessRequest, AclResource, ActionSet, DenialCounters, ResourceType,
+    AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
 };
 use broker_core::metadata::users::UserManager;
 use parking_lot::Mutex;
@@ -20,9 +20,9 @@ use protocol::body::{
     SubscriptionGroupConfig, SubscriptionGroupList,
 };
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use protocol::{HeaderView, json, request_code as code, response_code};
+use protocol::{RemotingHeaderView, json, request_code as code, response_code};
 use remoting::Connection;
-use remoting::server::RequestView;
+use remoting::server::RemotingRequestView;
 use remoting::signature::{SignedRequest, SigningKey};
 use tokio_util::sync::CancellationToken;
 
@@ -60,7 +60,7 @@ impl Authorizer {
     }
 
     /// The numbers of refused requests.
-    pub(crate) fn denials(&self) -> &DenialCounters {
+    pub(crate) fn denials(&self) -> &AclDenialCounters {
         match self {
             Self::Plain(acl) => &acl.refusals,
             Self::Users(users, _) => &users.refusals,
@@ -82,7 +82,7 @@ impl Authorizer {
         from: IpAddr,
         user: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> AccessRequest<'a>,
+        wanted: impl FnOnce() -> AclCheckRequest<'a>,
     ) -> Result<(), AccessDenied> {
         match self {
             Self::Plain(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
@@ -93,19 +93,19 @@ impl Authorizer {
 
 /// Where a request names topics and groups.
 #[derive(Clone, Copy)]
-enum ResourceLocation {
+enum AclResourceSource {
     Fields,
     /// In its body.
-    Body(fn(&RequiredPermission, &[u8]) -> BodyResources),
+    Body(fn(&RequiredPermission, &[u8]) -> RequestBodyAclResources),
 }
 
 /// What a request does with the topics and groups that it names.
 #[derive(Clone, Copy)]
 pub(super) struct RequiredPermission {
-    topic: ActionSet,
-    group: ActionSet,
-    cluster: ActionSet,
-    names: ResourceLocation,
+    topic: AclActionSet,
+    group: AclActionSet,
+    cluster: AclActionSet,
+    names: AclResourceSource,
     /// It need not name any.
     optional: bool,
     /// With the accounts of `plain_acl.yml`, only administrators may send it.
@@ -122,10 +122,10 @@ impl RequiredPermission {
     /// Only super users may send it. `plain_acl.yml` does not know them: there everybody with an
     /// account may.
     pub(super) const SUPER_USER: Self = Self {
-        topic: ActionSet::NONE,
-        group: ActionSet::NONE,
-        cluster: ActionSet::NONE,
-        names: ResourceLocation::Fields,
+        topic: AclActionSet::NONE,
+        group: AclActionSet::NONE,
+        cluster: AclActionSet::NONE,
+        names: AclResourceSource::Fields,
         optional: false,
         administers: false,
         everybody: false,
@@ -147,7 +147,7 @@ impl RequiredPermission {
     };
 
     /// On each topic that it names, one of these.
-    pub(super) const fn topic(actions: ActionSet) -> Self {
+    pub(super) const fn topic(actions: AclActionSet) -> Self {
         Self {
             topic: actions,
             ..Self::SUPER_USER
@@ -155,7 +155,7 @@ impl RequiredPermission {
     }
 
     /// On each consumer group that it names, one of these.
-    pub(super) const fn group(actions: ActionSet) -> Self {
+    pub(super) const fn group(actions: AclActionSet) -> Self {
         Self {
             group: actions,
             ..Self::SUPER_USER
@@ -163,7 +163,7 @@ impl RequiredPermission {
     }
 
     /// The same for topics and groups.
-    pub(super) const fn both(actions: ActionSet) -> Self {
+    pub(super) const fn both(actions: AclActionSet) -> Self {
         Self {
             group: actions,
             ..Self::topic(actions)
@@ -171,7 +171,7 @@ impl RequiredPermission {
     }
 
     /// One of these on the cluster.
-    pub(super) const fn cluster(actions: ActionSet) -> Self {
+    pub(super) const fn cluster(actions: AclActionSet) -> Self {
         Self {
             cluster: actions,
             ..Self::SUPER_USER
@@ -189,10 +189,10 @@ impl RequiredPermission {
     /// The names are in the body.
     pub(super) const fn in_body(
         self,
-        read: fn(&RequiredPermission, &[u8]) -> BodyResources,
+        read: fn(&RequiredPermission, &[u8]) -> RequestBodyAclResources,
     ) -> Self {
         Self {
-            names: ResourceLocation::Body(read),
+            names: AclResourceSource::Body(read),
             ..self
         }
     }
@@ -215,10 +215,10 @@ impl RequiredPermission {
 
     /// Whether the request changes something other than messages and the state of consumers.
     fn is_administrative(&self) -> bool {
-        let messages = ActionSet::PUB.or(ActionSet::SUB);
-        let changes = ActionSet::CREATE
-            .or(ActionSet::UPDATE)
-            .or(ActionSet::DELETE);
+        let messages = AclActionSet::PUB.or(AclActionSet::SUB);
+        let changes = AclActionSet::CREATE
+            .or(AclActionSet::UPDATE)
+            .or(AclActionSet::DELETE);
         let all = self.topic.or(self.group).or(self.cluster);
         self.administers && !self.between_brokers
             || !all.intersects(messages) && all.intersects(changes)
@@ -229,12 +229,12 @@ impl RequiredPermission {
         &self,
         guard: &'a Authorizer,
         is_group: &dyn Fn(&str) -> bool,
-        header: &HeaderView<'a>,
+        header: &RemotingHeaderView<'a>,
         body: &[u8],
-    ) -> AccessRequest<'a> {
+    ) -> AclCheckRequest<'a> {
         let Authorizer::Users(_, cluster) = guard else {
             return if self.only_users {
-                AccessRequest::default()
+                AclCheckRequest::default()
             } else {
                 self.named(header, body)
             };
@@ -242,16 +242,16 @@ impl RequiredPermission {
         let mut wanted = self.named(header, body);
         for resource in &mut wanted.resources {
             // One request creates groups and changes them.
-            if resource.kind == ResourceType::Group
-                && resource.actions == ActionSet::CREATE
+            if resource.kind == AclResourceType::Group
+                && resource.actions == AclActionSet::CREATE
                 && is_group(&resource.name)
             {
-                resource.actions = ActionSet::UPDATE;
+                resource.actions = AclActionSet::UPDATE;
             }
         }
         if !self.cluster.is_empty() {
             wanted.resources.push(AclResource {
-                kind: ResourceType::Cluster,
+                kind: AclResourceType::Cluster,
                 name: Cow::Borrowed(cluster),
                 actions: self.cluster,
             });
@@ -262,16 +262,16 @@ impl RequiredPermission {
     }
 
     /// What this request needs on the topics and groups that it names.
-    fn named<'a>(&self, header: &HeaderView<'a>, body: &[u8]) -> AccessRequest<'a> {
-        let mut wanted = AccessRequest {
+    fn named<'a>(&self, header: &RemotingHeaderView<'a>, body: &[u8]) -> AclCheckRequest<'a> {
+        let mut wanted = AclCheckRequest {
             administers: self.administers,
-            ..AccessRequest::default()
+            ..AclCheckRequest::default()
         };
         // Not seen in the resources: the retry topic of a group is named as a topic, but counts as
         // the group.
         let (mut names_topic, mut names_group) = (false, false);
         match self.names {
-            ResourceLocation::Fields => {
+            AclResourceSource::Fields => {
                 let is_of_group = |name: &[u8]| {
                     matches!(
                         name,
@@ -298,21 +298,21 @@ impl RequiredPermission {
                         wanted.resources.push(found);
                     } else if is_of_group(name.raw()) && !self.group.is_empty() {
                         names_group = true;
-                        let found = resource(ResourceType::Group, value.to_cow(), self.group);
+                        let found = resource(AclResourceType::Group, value.to_cow(), self.group);
                         wanted.resources.push(found);
                     }
                 }
             }
             // If the body cannot be read, the request will fail, and names nothing.
-            ResourceLocation::Body(read) => {
+            AclResourceSource::Body(read) => {
                 let named = read(self, body).unwrap_or_default();
                 wanted.resources.extend(named);
             }
         }
-        if !self.optional && matches!(self.names, ResourceLocation::Fields) {
+        if !self.optional && matches!(self.names, AclResourceSource::Fields) {
             for (kind, actions, is_named) in [
-                (ResourceType::Topic, self.topic, names_topic),
-                (ResourceType::Group, self.group, names_group),
+                (AclResourceType::Topic, self.topic, names_topic),
+                (AclResourceType::Group, self.group, names_group),
             ] {
                 if !actions.is_empty() && !is_named {
                     let unnamed = Cow::Borrowed(UNNAMED);
@@ -325,16 +325,16 @@ impl RequiredPermission {
 }
 
 /// A retry topic counts as its group, and who may consume may also send to it.
-fn resource(kind: ResourceType, name: Cow<'_, str>, actions: ActionSet) -> AclResource<'_> {
+fn resource(kind: AclResourceType, name: Cow<'_, str>, actions: AclActionSet) -> AclResource<'_> {
     let group = name
         .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
         .map(str::to_owned);
     match group {
         Some(group) => AclResource {
-            kind: ResourceType::Group,
+            kind: AclResourceType::Group,
             name: group.into(),
-            actions: if actions.intersects(ActionSet::PUB) {
-                ActionSet::SUB
+            actions: if actions.intersects(AclActionSet::PUB) {
+                AclActionSet::SUB
             } else {
                 actions
             },
@@ -351,7 +351,7 @@ fn resource(kind: ResourceType, name: Cow<'_, str>, actions: ActionSet) -> AclRe
 /// for each topic, `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
 fn of_topic<'a, 'b>(
     name: Cow<'a, str>,
-    actions: ActionSet,
+    actions: AclActionSet,
     group: impl FnOnce() -> Option<Cow<'b, str>>,
 ) -> AclResource<'a> {
     if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
@@ -359,9 +359,13 @@ fn of_topic<'a, 'b>(
         && let Some(topic) = rest.strip_prefix(&*group)
         && let Some(topic) = topic.strip_prefix(['_', '+'])
     {
-        return resource(ResourceType::Topic, Cow::Owned(topic.to_owned()), actions);
+        return resource(
+            AclResourceType::Topic,
+            Cow::Owned(topic.to_owned()),
+            actions,
+        );
     }
-    resource(ResourceType::Topic, name, actions)
+    resource(AclResourceType::Topic, name, actions)
 }
 
 /// Whether requests with this code name their fields by letters.
@@ -373,17 +377,17 @@ fn has_short_field_names(request: i32) -> bool {
 }
 
 /// Topics and groups in a body.
-pub(super) type BodyResources = Result<Vec<AclResource<'static>>, json::JsonError>;
+pub(super) type RequestBodyAclResources = Result<Vec<AclResource<'static>>, json::JsonError>;
 
 fn topic(needs: &RequiredPermission, name: String) -> AclResource<'static> {
-    resource(ResourceType::Topic, name.into(), needs.topic)
+    resource(AclResourceType::Topic, name.into(), needs.topic)
 }
 
 fn group(needs: &RequiredPermission, name: String) -> AclResource<'static> {
-    resource(ResourceType::Group, name.into(), needs.group)
+    resource(AclResourceType::Group, name.into(), needs.group)
 }
 
-pub(super) fn of_heartbeat(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
+pub(super) fn of_heartbeat(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let heartbeat: HeartbeatData = json::from_slice(body)?;
     let mut all = Vec::new();
     for consumer in heartbeat.consumer_data_set {
@@ -394,7 +398,7 @@ pub(super) fn of_heartbeat(needs: &RequiredPermission, body: &[u8]) -> BodyResou
     Ok(all)
 }
 
-pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
+pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let lock: LockBatchRequestBody = json::from_slice(body)?;
     let queues = lock.mq_set.into_iter();
     let mut all: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
@@ -402,7 +406,7 @@ pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> BodyResources 
     Ok(all)
 }
 
-pub(super) fn of_batch_ack(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
+pub(super) fn of_batch_ack(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let body: BatchAckMessageRequestBody = json::from_slice(body)?;
     let acks = body.acks.into_iter();
     Ok(acks
@@ -414,7 +418,7 @@ pub(super) fn of_batch_ack(needs: &RequiredPermission, body: &[u8]) -> BodyResou
         .collect())
 }
 
-pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
+pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let list: CreateTopicListRequestBody = json::from_slice(body)?;
     let configs = list.topic_config_list.into_iter();
     Ok(configs
@@ -422,12 +426,12 @@ pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResource
         .collect())
 }
 
-pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
+pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let config: SubscriptionGroupConfig = json::from_slice(body)?;
     Ok(vec![group(needs, config.group_name)])
 }
 
-pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
+pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let list: SubscriptionGroupList = json::from_slice(body)?;
     let configs = list.group_config_list.into_iter();
     Ok(configs
@@ -457,7 +461,7 @@ pub(super) fn check(
     guard: &Authorizer,
     connection: &Connection,
     permitted: &mut CachedSendPermission,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     is_within: bool,
     is_group: &dyn Fn(&str) -> bool,
 ) -> Result<(), RequestError> {
@@ -482,7 +486,7 @@ pub(super) fn check(
         |secret| is_within || signed.is_signed_by(secret),
         || {
             if is_known {
-                AccessRequest::default()
+                AclCheckRequest::default()
             } else {
                 needs.access_request(guard, is_group, &request.header, request.body)
             }
@@ -529,7 +533,13 @@ pub(crate) fn refuse_unsigned(
     user: &str,
     is_signed: impl FnOnce(&SigningKey) -> bool,
 ) -> Result<(), AccessDenied> {
-    let decided = guard.authorize(0, from.ip(), Some(user), is_signed, AccessRequest::default);
+    let decided = guard.authorize(
+        0,
+        from.ip(),
+        Some(user),
+        is_signed,
+        AclCheckRequest::default,
+    );
     if let Err(denied) = &decided {
         guard.denials().count(denied);
         audit(from, Some(user), ("gRPC", 0), "", &decided);
@@ -538,7 +548,7 @@ pub(crate) fn refuse_unsigned(
 }
 
 /// Limits the lines about refusals.
-struct DenialLogThrottle {
+struct AclDenialLogThrottle {
     second: Instant,
     written: u32,
     left_out: u64,
@@ -552,7 +562,7 @@ pub(super) fn audit(
     named: &str,
     decided: &Result<(), AccessDenied>,
 ) {
-    static LINES: Mutex<Option<DenialLogThrottle>> = Mutex::new(None);
+    static LINES: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
     let user = user.unwrap_or("-");
     let Err(denied) = decided else {
         return tracing::info!(user, %from, what, code = request, on = named, "audit: allowed");
@@ -560,7 +570,7 @@ pub(super) fn audit(
     let now = Instant::now();
     let left_out = {
         let mut lines = LINES.lock();
-        let lines = lines.get_or_insert(DenialLogThrottle {
+        let lines = lines.get_or_insert(AclDenialLogThrottle {
             second: now,
             written: 0,
             left_out: 0,

@@ -8,7 +8,7 @@ use broker_core::BrokerState;
 use broker_core::access::plain::{PlainAccessConfig, PlainAcl, PlainAclEdit};
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, body, ok};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok};
 
 /// Response codes of 4.9 for failed changes. 5.x uses the same numbers for other things.
 const UPDATE_FAILED: i32 = 209;
@@ -21,7 +21,7 @@ fn acl(broker: &BrokerState, failed: i32) -> Result<&Arc<PlainAcl>, RequestError
     broker.node.acl.as_ref().ok_or_else(none)
 }
 
-fn edit(broker: &BrokerState, edit: PlainAclEdit, failed: i32, what: &str) -> HandlerResult {
+fn edit(broker: &BrokerState, edit: PlainAclEdit, failed: i32, what: &str) -> RequestHandlerResult {
     let done = acl(broker, failed)?.edit(edit, broker.node.clock.now_ms());
     done.map_err(|reason| RequestError::new(failed, format!("{what} failed: {reason}")))?;
     ok()
@@ -32,7 +32,7 @@ fn edit(broker: &BrokerState, edit: PlainAclEdit, failed: i32, what: &str) -> Ha
 pub(super) fn update_account(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let list = |name: &str| {
         let text = request.ext(name).filter(|text| !text.is_empty())?;
         Some(text.split(',').map(str::to_owned).collect())
@@ -60,7 +60,7 @@ pub(super) fn update_account(
 pub(super) fn delete_account(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let key = request.text("accessKey")?.to_owned();
     let what = format!("the deletion of the account {key}");
     edit(broker, PlainAclEdit::Delete(key), DELETE_FAILED, &what)
@@ -70,7 +70,7 @@ pub(super) fn delete_account(
 pub(super) fn update_white_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let list = request
         .text_or_blank("globalWhiteAddrs")
         .split(',')
@@ -89,7 +89,7 @@ pub(super) fn update_white_list(
 }
 
 /// GET_BROKER_CLUSTER_ACL_INFO (52): the version of each file.
-pub(super) fn get_versions(broker: &Arc<BrokerState>, _: &RemotingCommand) -> HandlerResult {
+pub(super) fn get_versions(broker: &Arc<BrokerState>, _: &RemotingCommand) -> RequestHandlerResult {
     let versions = acl(broker, response_code::SYSTEM_ERROR)?.versions();
     // The main file comes last.
     let main = versions.last().map(|(_, version)| *version);

@@ -13,7 +13,7 @@ use protocol::body::{
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{HandlerResult, RequestError, body, invalid, ok, ok_json, ok_text};
+use super::handler::{RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_text};
 
 const POP: &str = "POP";
 const PULL: &str = "PULL";
@@ -22,7 +22,7 @@ const PULL: &str = "PULL";
 pub(super) async fn query_assignment(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let asked: QueryAssignmentRequestBody = body(&request)?;
     let config = broker.node.config();
     let mode = mode(&broker, &asked.topic, &asked.consumer_group);
@@ -173,7 +173,7 @@ fn assign(
 pub(crate) fn set_message_request_mode(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let mode: SetMessageRequestModeRequestBody = body(request)?;
     if mode.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
         return Err(RequestError::new(

@@ -12,7 +12,7 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, request_code};
 use remoting::connection::Connection;
 
-use super::handler::{ExtFieldAccess, HandlerResult, body, ok};
+use super::handler::{ExtFieldAccess, RequestHandlerResult, body, ok};
 use crate::messaging::subscription;
 
 /// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is
@@ -22,7 +22,7 @@ pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let heartbeat: HeartbeatData = body(request)?;
     let info = ClientChannelInfo {
         connection: connection.id(),
@@ -89,7 +89,7 @@ pub(crate) fn unregister_client(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let producer_group = request.text_or_blank("producerGroup");
     if !producer_group.is_empty() {
         broker
@@ -120,7 +120,7 @@ pub(crate) fn unregister_client(
 pub(crate) fn check_client_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     if request.body.is_empty() {
         return ok();
     }

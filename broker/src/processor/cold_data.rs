@@ -6,7 +6,7 @@ use broker_core::BrokerState;
 use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_text};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_text};
 use crate::messaging::pull::cold_read_limits;
 
 /// Values of `READ_AHEAD_MODE`, as of `madvise`.
@@ -17,7 +17,7 @@ const NO_READ_AHEAD: i32 = 1;
 pub(crate) fn update_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let properties = Properties::parse(&request.body)
         .map_err(|error| RequestError::system_error(format!("string2Properties error: {error}")))?;
     let mut thresholds = Vec::new();
@@ -45,14 +45,17 @@ pub(crate) fn update_group_config(
 pub(crate) fn remove_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let group = String::from_utf8_lossy(&request.body);
     broker.cold_reads.remove_threshold(group.trim());
     ok()
 }
 
 /// GET_COLD_DATA_FLOW_CTR_INFO (2003).
-pub(crate) fn get_info(broker: &Arc<BrokerState>, _request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn get_info(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> RequestHandlerResult {
     let limits = cold_read_limits(&broker.node.config());
     ok_text(
         broker
@@ -62,7 +65,10 @@ pub(crate) fn get_info(broker: &Arc<BrokerState>, _request: &RemotingCommand) ->
 }
 
 /// SET_COMMITLOG_READ_MODE (2004): whether the system reads ahead in log files.
-pub(crate) fn set_read_mode(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn set_read_mode(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let mode: i32 = request.number("READ_AHEAD_MODE")?;
     if mode != READ_AHEAD && mode != NO_READ_AHEAD {
         return Err(RequestError::system_error(

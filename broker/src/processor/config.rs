@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::node::settings::BrokerSettings;
-use config::broker::{BrokerConfig, ConfigSource, SetKeyOutcome, find_key};
-use config::key::KeyMutability;
+use config::broker::{BrokerConfig, ConfigSource, SetConfigKeyOutcome, find_key};
+use config::key::ConfigKeyMutability;
 use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{HandlerResult, RequestError};
+use super::handler::{RequestError, RequestHandlerResult};
 
 /// Keys that no request may change, in addition to those of `configBlackList`.
 const CONFIG_BLACK_LIST: &[&str] = &[
@@ -31,7 +31,7 @@ const COMPATIBILITY_KEYS: &[(&str, &str)] = &[("filterServerNums", "0")];
 pub(crate) fn get_broker_config(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let hash = &broker.node.settings.config_hash;
     let version = serde_json::to_string(&broker.node.config_version()).unwrap_or_default();
     let config = broker
@@ -60,7 +60,7 @@ pub(crate) fn get_broker_config(
 pub(crate) fn update_broker_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let properties = Properties::parse(&request.body)
         .map_err(|error| RequestError::system_error(error.to_string()))?;
     if properties.is_empty() {
@@ -86,17 +86,17 @@ pub(crate) fn update_broker_config(
             .set(ConfigSource::Request, &property.key, &property.value)
             .map_err(|error| RequestError::system_error(error.to_string()))?;
         match (applied, find_key(&property.key)) {
-            (SetKeyOutcome::Set(key), Some(found))
-                if found.change == KeyMutability::Dynamic
+            (SetConfigKeyOutcome::Set(key), Some(found))
+                if found.change == ConfigKeyMutability::Dynamic
                     && !outgrows_the_store(broker, &trial, key) =>
             {
                 dynamic.push((key, property.value.as_str()));
             }
-            (SetKeyOutcome::Set(key), _) => at_start.push((key, property.value.as_str())),
-            (SetKeyOutcome::NotApplicable, _) => {
+            (SetConfigKeyOutcome::Set(key), _) => at_start.push((key, property.value.as_str())),
+            (SetConfigKeyOutcome::NotApplicable, _) => {
                 remarks.push(format!("{} has no effect on this broker", property.key))
             }
-            (SetKeyOutcome::Unknown, _) => {
+            (SetConfigKeyOutcome::Unknown, _) => {
                 remarks.push(format!("{} is not a key of this broker", property.key))
             }
         }

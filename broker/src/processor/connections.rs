@@ -10,13 +10,13 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok_json};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok_json};
 
 /// GET_CONSUMER_CONNECTION_LIST (203).
 pub(crate) fn get_consumer_connection_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("consumerGroup")?;
     let Some(group) = broker.clients.consumers.group(name) else {
         return Err(RequestError::new(
@@ -41,7 +41,7 @@ pub(crate) fn get_consumer_connection_list(
 pub(crate) fn get_producer_connection_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("producerGroup")?;
     let members = broker.clients.producers.members(name);
     if members.is_empty() {
@@ -58,7 +58,7 @@ pub(crate) fn get_producer_connection_list(
 pub(crate) fn get_all_producer_info(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let clock = &broker.node.clock;
     let (now_ms, now) = (clock.now_ms(), clock.monotonic());
     let info = |member: ClientChannelInfo| ProducerInfo {

@@ -12,14 +12,14 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, body, ok, ok_json};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::messaging::leases;
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
 pub(crate) fn get_consumer_list_by_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
     let ids = broker
         .clients
@@ -61,7 +61,7 @@ pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
 pub(crate) fn query_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     knows_offsets(broker)?;
     let (group, topic, queue_id) = (
         request.text("consumerGroup")?,
@@ -97,7 +97,7 @@ fn not_found(remark: &str) -> RequestError {
     RequestError::new(response_code::QUERY_NOT_FOUND, remark)
 }
 
-fn offset_answer(offset: i64) -> HandlerResult {
+fn offset_answer(offset: i64) -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).with_ext("offset", offset.to_string()))
 }
 
@@ -112,7 +112,7 @@ fn queue_range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
 pub(crate) fn update_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     knows_offsets(broker)?;
     let (group, topic, queue_id) = (
         request.text("consumerGroup")?,
@@ -156,7 +156,7 @@ pub(crate) fn update_consumer_offset(
 pub(crate) fn search_offset_by_timestamp(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let boundary = match request.text_or_blank("boundaryType") {
         upper if upper.eq_ignore_ascii_case("upper") => BoundaryType::Upper,
         _ => BoundaryType::Lower,
@@ -177,7 +177,7 @@ pub(crate) fn search_offset_by_timestamp(
 pub(crate) fn get_max_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     offset_answer(
         broker
             .store
@@ -189,7 +189,7 @@ pub(crate) fn get_max_offset(
 pub(crate) fn get_min_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     offset_answer(
         broker
             .store
@@ -201,7 +201,7 @@ pub(crate) fn get_min_offset(
 pub(crate) fn get_earliest_msg_storetime(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let timestamp = broker
         .store
         .earliest_store_time(request.text("topic")?, request.number("queueId")?);
@@ -210,7 +210,10 @@ pub(crate) fn get_earliest_msg_storetime(
 }
 
 /// LOCK_BATCH_MQ (41).
-pub(crate) fn lock_batch_mq(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn lock_batch_mq(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let lock: LockBatchRequestBody = body(request)?;
     let locked = broker.clients.locks.try_lock_batch(
         &lock.consumer_group,
@@ -227,7 +230,7 @@ pub(crate) fn lock_batch_mq(broker: &Arc<BrokerState>, request: &RemotingCommand
 pub(crate) fn unlock_batch_mq(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let unlock: LockBatchRequestBody = body(request)?;
     broker
         .clients

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{PopQueueId, PopSource};
+use broker_core::pop::{PopQueueId, PopTopicKind};
 use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
@@ -13,7 +13,7 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json, ok_keyed};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 const TOPIC_LIST_SEPARATOR: char = ';';
@@ -24,7 +24,7 @@ const MAX_QUEUE_ENTRIES: i32 = 4096;
 pub(crate) fn get_consume_stats(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
     let topics: BTreeSet<String> = match (
         request.text_or_blank("topic"),
@@ -58,7 +58,7 @@ pub(crate) fn get_consume_stats(
 pub(crate) fn get_broker_consume_stats(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let only_ordered = request.flag("isOrder");
     let mut list = ConsumeStatsList {
         broker_addr: Some(broker.node.address().to_owned()),
@@ -134,7 +134,7 @@ fn add_consume_stats(
             .max(consumer_offset);
         // Leases survive a restart, unlike the offset up to which consumers have read.
         let leased = leases.as_ref().and_then(|leases| {
-            let source = PopSource::Topic;
+            let source = PopTopicKind::Topic;
             let queue = leases
                 .lock()?
                 .queues
@@ -173,7 +173,7 @@ fn add_consume_stats(
 pub(crate) fn query_topic_consume_by_who(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let topic = request.text("topic")?;
     let mut groups = broker.clients.consumers.groups_of_topic(topic);
     groups.extend(broker.metadata.offsets.groups_of_topic(topic));
@@ -186,7 +186,7 @@ pub(crate) fn query_topic_consume_by_who(
 pub(crate) fn query_correction_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (topic, compared) = (request.text("topic")?, request.text("compareGroup")?);
     let except: Vec<&str> = request.text_or_blank("filterGroups").split(',').collect();
     let offsets = &broker.metadata.offsets;
@@ -206,7 +206,7 @@ pub(crate) fn query_correction_offset(
 pub(crate) fn query_topics_by_consumer(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let topics = broker
         .metadata
         .offsets
@@ -221,7 +221,7 @@ pub(crate) fn query_topics_by_consumer(
 pub(crate) fn query_subscription_by_consumer(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (group, topic) = (request.text("group")?, request.text("topic")?);
     ok_json(&QuerySubscriptionResponseBody {
         group: group.to_owned(),
@@ -238,7 +238,7 @@ fn subscription(broker: &BrokerState, group: &str, topic: &str) -> Option<Subscr
 pub(crate) fn query_consume_time_span(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (name, group) = (request.text("topic")?, request.text("group")?);
     let topic = broker
         .metadata
@@ -302,7 +302,7 @@ fn time_text(millis: i64) -> String {
 pub(crate) fn clone_group_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (source, destination) = (request.text("srcGroup")?, request.text("destGroup")?);
     let topics = match request.text_or_blank("topic") {
         "" => broker.metadata.offsets.topics_of_group(source),
@@ -331,7 +331,7 @@ pub(crate) fn clone_group_offset(
 pub(crate) fn query_consume_queue(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (topic, queue_id): (&str, i32) = (request.text("topic")?, request.number("queueId")?);
     let (index, count): (i64, i32) = (request.number("index")?, request.number("count")?);
     let Some(queue) = broker.store.find_queue(topic, queue_id) else {

@@ -4,25 +4,25 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_core::BrokerState;
-use broker_core::ack::{AckLevel, AckPayload, PendingAck, SendAck};
+use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckPayload};
 use bytes::BytesMut;
-use protocol::command::ReplyKey;
+use protocol::command::DetachedReplyTarget;
 use protocol::response_code;
 use remoting::Connection;
-use remoting::server::RequestView;
+use remoting::server::RemotingRequestView;
 
-use crate::messaging::group_commit::AckWriter;
+use crate::messaging::group_commit::SendAckWriter;
 
 /// What the response repeats from its request.
 #[derive(Clone, Copy)]
 pub(super) struct DeferredReply {
-    pub(super) reply: ReplyKey,
+    pub(super) reply: DetachedReplyTarget,
     frame_len: usize,
     pub(super) received: Instant,
 }
 
 impl DeferredReply {
-    pub(super) fn of(request: &RequestView<'_>) -> Self {
+    pub(super) fn of(request: &RemotingRequestView<'_>) -> Self {
         Self {
             reply: request.reply_key(),
             frame_len: request.frame_len,
@@ -33,12 +33,12 @@ impl DeferredReply {
     /// A response that waits until the log has reached `end`.
     pub(super) fn pending(
         &self,
-        said: AckPayload,
-        level: AckLevel,
+        said: SendAckPayload,
+        level: SendAckLevel,
         end: u64,
         era: u64,
-    ) -> PendingAck {
-        PendingAck {
+    ) -> PendingSendAck {
+        PendingSendAck {
             level,
             answer: SendAck {
                 opaque: self.reply.opaque,
@@ -61,11 +61,11 @@ impl DeferredReply {
 pub(super) fn respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    pending: PendingAck,
+    pending: PendingSendAck,
 ) {
     broker.store.drive();
     let mut out = BytesMut::new();
-    let mut round = AckWriter::new(broker);
+    let mut round = SendAckWriter::new(broker);
     let ids = &mut String::new();
     round.write_acks(connection, std::iter::once(pending), &mut out, ids);
     round.end();

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use broker_core::node::settings::{id_of, name_of};
-use broker_raft::entry::{Membership, MembershipChange};
+use broker_raft::entry::{Membership, RaftMembershipChange};
 use broker_raft::member::{self, RaftRole};
 use protocol::header::{
     DLedgerAddMemberRequestHeader, DLedgerRemoveMemberRequestHeader,
@@ -12,11 +12,11 @@ use protocol::header::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{HandlerResult, RequestError, ok, ok_json};
-use crate::context::AdminContext;
+use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
+use crate::context::BrokerServices;
 use crate::dledger::service::DLedgerHandle;
 
-fn group(broker: &AdminContext) -> Result<&DLedgerHandle, RequestError> {
+fn group(broker: &BrokerServices) -> Result<&DLedgerHandle, RequestError> {
     broker.group.get().ok_or_else(|| {
         RequestError::new(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
@@ -54,15 +54,18 @@ fn conf(group: &DLedgerHandle) -> Result<Membership, RequestError> {
 }
 
 /// DLEDGER_STATUS (20101).
-pub(crate) fn get_status(broker: &Arc<AdminContext>, _request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn get_status(
+    broker: &Arc<BrokerServices>,
+    _request: &RemotingCommand,
+) -> RequestHandlerResult {
     ok_json(&group(broker)?.report())
 }
 
 /// DLEDGER_TRANSFER_LEADERSHIP (20102). The response is sent when the transfer has started.
 pub(crate) fn transfer_leadership(
-    broker: &Arc<AdminContext>,
+    broker: &Arc<BrokerServices>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let group = group(broker)?;
     let header: DLedgerTransferLeadershipRequestHeader = request.header()?;
     let target = header.target_id.as_deref().map(member).transpose()?;
@@ -72,7 +75,10 @@ pub(crate) fn transfer_leadership(
 
 /// DLEDGER_ADD_MEMBER (20103). The response is sent when the change is in the leader's log, before
 /// it is committed.
-pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn add_member(
+    broker: &Arc<BrokerServices>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let group = group(broker)?;
     let header: DLedgerAddMemberRequestHeader = request.header()?;
     let id = member(&header.id)?;
@@ -81,7 +87,7 @@ pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) 
     }
     let address = header.address;
     group
-        .change(MembershipChange::AddLearner { id, address })
+        .change(RaftMembershipChange::AddLearner { id, address })
         .map_err(|why| refused(group, &why))?;
     ok()
 }
@@ -89,9 +95,9 @@ pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) 
 /// DLEDGER_REMOVE_MEMBER (20104). The response is sent when the change is in the leader's log,
 /// before it is committed.
 pub(crate) fn remove_member(
-    broker: &Arc<AdminContext>,
+    broker: &Arc<BrokerServices>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let group = group(broker)?;
     let header: DLedgerRemoveMemberRequestHeader = request.header()?;
     let id = member(&header.id)?;
@@ -99,7 +105,7 @@ pub(crate) fn remove_member(
         return ok();
     }
     group
-        .change(MembershipChange::Remove { id })
+        .change(RaftMembershipChange::Remove { id })
         .map_err(|why| refused(group, &why))?;
     ok()
 }

@@ -8,7 +8,7 @@ use protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupL
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{
-    ExtFieldAccess, HandlerResult, RequestError, body, invalid, ok, ok_json, page,
+    ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
 };
 use super::topics::delete_topics;
 use crate::messaging::leases;
@@ -39,7 +39,7 @@ fn checked(
 pub(crate) fn update_and_create_subscription_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let config = checked(broker, body(request)?)?;
     broker.metadata.groups.update([config])?;
     ok()
@@ -49,7 +49,7 @@ pub(crate) fn update_and_create_subscription_group(
 pub(crate) fn update_and_create_subscription_group_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let list: SubscriptionGroupList = body(request)?;
     let groups: Vec<_> = list
         .group_config_list
@@ -64,7 +64,7 @@ pub(crate) fn update_and_create_subscription_group_list(
 pub(crate) fn get_all_subscription_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let mut wrapper = broker.metadata.groups.wrapper();
     let groups = &mut wrapper.subscription_group_table;
     let total = groups.len();
@@ -89,7 +89,7 @@ pub(crate) fn get_all_subscription_group(
 pub(crate) fn get_subscription_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("group")?;
     match broker.metadata.groups.find(name) {
         Some(group) => ok_json(&*group),
@@ -105,7 +105,7 @@ pub(crate) fn get_subscription_group(
 pub(crate) fn update_and_get_group_forbidden(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (group, topic) = (request.text("group")?, request.text("topic")?);
     let groups = &broker.metadata.groups;
     if let Some(readable) = request.ext_bool("readable") {
@@ -129,7 +129,7 @@ pub(crate) fn update_and_get_group_forbidden(
 pub(crate) fn delete_subscription_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("groupName")?;
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     if offsets {

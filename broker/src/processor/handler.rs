@@ -3,25 +3,25 @@
 use std::str::FromStr;
 
 use protocol::body::DataVersion;
-use protocol::json::{self, QueueKeyStyle};
-use protocol::{HeaderError, RemotingCommand, response_code};
+use protocol::json::{self, JsonQueueKeyStyle};
+use protocol::{CustomHeaderError, RemotingCommand, response_code};
 
 pub(crate) use crate::request_error::RequestError;
 
-pub(crate) type HandlerResult = Result<RemotingCommand, RequestError>;
+pub(crate) type RequestHandlerResult = Result<RemotingCommand, RequestError>;
 
 /// Success without a body.
-pub(crate) fn ok() -> HandlerResult {
+pub(crate) fn ok() -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS))
 }
 
 /// Success with a JSON body.
-pub(crate) fn ok_json<T: serde::Serialize>(body: &T) -> HandlerResult {
+pub(crate) fn ok_json<T: serde::Serialize>(body: &T) -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).json_body(body))
 }
 
 /// Success with a body that is already text.
-pub(crate) fn ok_text(body: String) -> HandlerResult {
+pub(crate) fn ok_text(body: String) -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(body))
 }
 
@@ -50,7 +50,7 @@ impl ExtFieldAccess for RemotingCommand {
     fn text(&self, name: &str) -> Result<&str, RequestError> {
         match self.ext(name) {
             Some(value) if !value.trim().is_empty() => Ok(value),
-            _ => Err(HeaderError::missing(name).into()),
+            _ => Err(CustomHeaderError::missing(name).into()),
         }
     }
 
@@ -61,7 +61,7 @@ impl ExtFieldAccess for RemotingCommand {
     fn number<T: FromStr>(&self, name: &str) -> Result<T, RequestError> {
         let value = self.text(name)?;
         value.trim().parse().map_err(|_| {
-            HeaderError::Invalid {
+            CustomHeaderError::Invalid {
                 field: name.to_owned(),
                 value: value.to_owned(),
             }
@@ -113,8 +113,11 @@ pub(crate) fn page(
 }
 
 /// A body with maps keyed by queues, in the form that the requesting program can read.
-pub(crate) fn ok_keyed<T: serde::Serialize>(request: &RemotingCommand, body: &T) -> HandlerResult {
-    let text = json::to_vec(body, QueueKeyStyle::for_language(request.language));
+pub(crate) fn ok_keyed<T: serde::Serialize>(
+    request: &RemotingCommand,
+    body: &T,
+) -> RequestHandlerResult {
+    let text = json::to_vec(body, JsonQueueKeyStyle::for_language(request.language));
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json};
 
 /// VIEW_BROKER_STATS_DATA (315).
 pub(crate) fn view_broker_stats_data(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (name, key) = (request.text("statsName")?, request.text("statsKey")?);
     match broker.node.stats.data(name, key) {
         Some(data) => ok_json(&data),
@@ -26,7 +26,7 @@ pub(crate) fn view_broker_stats_data(
 pub(crate) fn clean_expired_consume_queue(
     _broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     ok()
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn clean_expired_consume_queue(
 pub(crate) fn clean_unused_topic(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     if !broker.node.is_master() {
         return ok();
     }
@@ -56,7 +56,7 @@ pub(crate) fn clean_unused_topic(
 pub(crate) fn delete_expired_commit_log(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     broker.store.delete_expired_now();
     ok()
 }

@@ -35,26 +35,26 @@ use std::sync::Arc;
 
 use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
-use broker_core::ack::PendingAck;
-use broker_core::metadata::committer::{CommitUnknown, MetadataVersion};
+use broker_core::ack::PendingSendAck;
+use broker_core::metadata::committer::{MetadataCommitPoint, MetadataCommitUnknown};
 use broker_core::metadata::topic::{Topic, TopicTable};
 use bytes::BytesMut;
 use protocol::command::ReplyTarget;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
-use remoting::server::{RemotingService, RequestView};
+use remoting::server::{RemotingRequestView, RemotingService};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) use self::access::{Authorizer, refuse_unsigned, watch_accounts};
-use self::handler::{HandlerResult, RequestError};
+use self::handler::{RequestError, RequestHandlerResult};
 pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
-use self::routes::{RequestRoute, RouteHandler};
-use crate::context::AdminContext;
-use crate::messaging::put::PutBuffers;
+use self::routes::{RequestCodeHandler, RequestDispatchEntry};
+use crate::context::BrokerServices;
+use crate::messaging::put::PutMessageBuffers;
 use crate::messaging::{pull, subscription};
 
 impl RequestError {
-    fn write(self, request: &RequestView<'_>, out: &mut BytesMut) {
+    fn write(self, request: &RemotingRequestView<'_>, out: &mut BytesMut) {
         if !request.header.is_oneway() {
             RemotingCommand::from(self).reply_to(request).encode(out);
         }
@@ -62,7 +62,12 @@ impl RequestError {
 
     /// Writes the refusal of a send. Java's producers read these two fields for every response
     /// code.
-    fn write_send(self, broker: &BrokerState, request: &RequestView<'_>, out: &mut BytesMut) {
+    fn write_send(
+        self,
+        broker: &BrokerState,
+        request: &RemotingRequestView<'_>,
+        out: &mut BytesMut,
+    ) {
         if !request.header.is_oneway() {
             let config = broker.node.config();
             RemotingCommand::from(self)
@@ -79,15 +84,15 @@ impl RequestError {
 pub struct ConnectionState {
     config: Option<Arc<BrokerConfig>>,
     topics: Option<Arc<TopicTable>>,
-    scratch: PutBuffers,
+    scratch: PutMessageBuffers,
     ids: String,
-    pending: Vec<PendingAck>,
+    pending: Vec<PendingSendAck>,
     /// `unannounced` or `changed` is not empty.
     has_others: bool,
     /// Responses that must also wait until the name servers know the topic.
-    unannounced: Vec<(PendingAck, Arc<Topic>)>,
+    unannounced: Vec<(PendingSendAck, Arc<Topic>)>,
     /// Leases that were changed.
-    changed: pop::PendingLeaseChanges,
+    changed: pop::PendingPopLeaseChanges,
     /// Messages were appended and must be written with [`store::MessageStore::drive`].
     driven: bool,
     permitted: access::CachedSendPermission,
@@ -96,7 +101,7 @@ pub struct ConnectionState {
 /// One listening port of the broker.
 pub struct RequestDispatcher {
     /// The broker behind it.
-    pub(crate) context: Arc<AdminContext>,
+    pub(crate) context: Arc<BrokerServices>,
     /// Decides who may send which request, if access control is on.
     pub(crate) authorizer: Option<Authorizer>,
     /// Whether this is the port whose number is two below the main one. It serves everything except
@@ -117,7 +122,7 @@ impl RemotingService for RequestDispatcher {
         &self,
         connection: &Arc<Connection>,
         local: &mut ConnectionState,
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         if let Some(guard) = &self.authorizer {
@@ -190,14 +195,14 @@ impl RemotingService for RequestDispatcher {
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 fn dispatch(
-    context: &Arc<AdminContext>,
+    context: &Arc<BrokerServices>,
     connection: &Arc<Connection>,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
     let broker = &context.state;
     broker.node.metrics.requests.count(request.header.code);
-    let Some(route) = RequestRoute::of(request.header.code) else {
+    let Some(route) = RequestDispatchEntry::of(request.header.code) else {
         let unknown = RemotingCommand::not_supported(request.header.code).reply_to(request);
         return respond_inline(&unknown, out);
     };
@@ -208,15 +213,15 @@ fn dispatch(
         .wait_for_metadata
         .then(|| broker.metadata.agreement.current_version());
     match route.serve {
-        RouteHandler::Inline(serve) => {
+        RequestCodeHandler::Inline(serve) => {
             let reply = reply_to(request, serve(broker, &request.to_command()));
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
-        RouteHandler::Client(serve) => {
+        RequestCodeHandler::Client(serve) => {
             let reply = reply_to(request, serve(broker, connection, &request.to_command()));
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
-        RouteHandler::Blocking(serve) => {
+        RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
             serve_blocking(broker, connection, request, out, move |r| {
                 let response = serve(&state, r)?;
@@ -230,13 +235,13 @@ fn dispatch(
                 Ok(response)
             });
         }
-        RouteHandler::Commanding(serve) => {
+        RequestCodeHandler::Commanding(serve) => {
             let context = Arc::clone(context);
             serve_blocking(broker, connection, request, out, move |r| {
                 serve(&context, r)
             });
         }
-        RouteHandler::Relay(ask) => {
+        RequestCodeHandler::Relay(ask) => {
             let Some(in_flight) = reserve_memory(broker, request) else {
                 return busy().write(request, out);
             };
@@ -251,7 +256,7 @@ fn dispatch(
     }
 }
 
-fn reply_to(request: &impl ReplyTarget, response: HandlerResult) -> RemotingCommand {
+fn reply_to(request: &impl ReplyTarget, response: RequestHandlerResult) -> RemotingCommand {
     response
         .unwrap_or_else(RemotingCommand::from)
         .reply_to(request)
@@ -269,9 +274,9 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     reply: RemotingCommand,
-    before: Option<MetadataVersion>,
+    before: Option<MetadataCommitPoint>,
     out: &mut BytesMut,
 ) {
     let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {
@@ -280,7 +285,7 @@ fn respond_after_metadata(
     if broker.is_metadata_published(before) {
         return respond_inline(&reply, out);
     }
-    let unknown = reply_to(request, Err(RequestError::from(CommitUnknown)));
+    let unknown = reply_to(request, Err(RequestError::from(MetadataCommitUnknown)));
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         let settled = broker.wait_for_metadata(before).await;
@@ -292,9 +297,9 @@ fn respond_after_metadata(
 fn serve_blocking(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
-    serve: impl FnOnce(&RemotingCommand) -> HandlerResult + Send + 'static,
+    serve: impl FnOnce(&RemotingCommand) -> RequestHandlerResult + Send + 'static,
 ) {
     let Some(in_flight) = reserve_memory(broker, request) else {
         return busy().write(request, out);
@@ -311,7 +316,10 @@ fn serve_blocking(
 
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if the
 /// limit is reached.
-fn reserve_memory(broker: &BrokerState, request: &RequestView<'_>) -> Option<OwnedSemaphorePermit> {
+fn reserve_memory(
+    broker: &BrokerState,
+    request: &RemotingRequestView<'_>,
+) -> Option<OwnedSemaphorePermit> {
     let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
     let weight = u32::try_from(weight).unwrap_or(u32::MAX);
     Arc::clone(&broker.pools.in_flight)

@@ -12,17 +12,17 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broker_core::BrokerState;
-use broker_core::ack::{AckLevel, AckPayload, PendingAck};
+use broker_core::ack::{PendingSendAck, SendAckLevel, SendAckPayload};
 use broker_core::filter::SubscriptionFilter;
 use broker_core::metadata::topic::{LEASE_TOPIC, MAX_RETRY_TOPIC_BYTES, Topic, perm};
 use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
-use broker_core::pop::record::LeaseRecordWriter;
-use broker_core::pop::{PopQueueId, PopSource};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::{BatchAckMessageRequestBody, BrokerData};
-use protocol::command::ReplyKey;
+use protocol::command::DetachedReplyTarget;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
@@ -32,15 +32,15 @@ use protocol::header::{
 use protocol::message::{MessageRecord, property, records, set_property};
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::Connection;
-use remoting::server::RequestView;
+use remoting::server::RemotingRequestView;
 
 use super::ConnectionState;
 use super::deferred::{self, DeferredReply};
-use super::handler::{HandlerResult, RequestError};
+use super::handler::{RequestError, RequestHandlerResult};
 use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
 use crate::messaging::leases::{self, LeasedMessageRef};
 use crate::messaging::pop::{
-    self, EmptyPopReason, PopAttempt, PopJob, PopResult, PoppedQueueBatch,
+    self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
 };
 use crate::messaging::put::MessageAppender;
 use crate::messaging::subscription;
@@ -62,7 +62,7 @@ pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     local: &mut ConnectionState,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
     let config = local.config.get_or_insert_with(|| broker.node.config());
@@ -79,22 +79,22 @@ pub(super) fn pop(
     };
     let asked = DeferredReply::of(request);
     match pop::attempt(broker, &job) {
-        PopAttempt::Popped(popped) => {
+        PopAttemptOutcome::Popped(popped) => {
             let (end, era) = (popped.end, popped.era);
             let said =
-                AckPayload::Frame(Box::new(pop_response(broker, &job, *popped, &asked.reply)));
+                SendAckPayload::Frame(Box::new(pop_response(broker, &job, *popped, &asked.reply)));
             local.driven = true;
             local
                 .pending
-                .push(asked.pending(said, AckLevel::Confirmed, end, era));
+                .push(asked.pending(said, SendAckLevel::Confirmed, end, era));
         }
-        PopAttempt::Refused(refused) => refused.write(request, out),
-        PopAttempt::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
+        PopAttemptOutcome::Refused(refused) => refused.write(request, out),
+        PopAttemptOutcome::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
             empty_response(&job, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
         }
-        PopAttempt::Nothing | PopAttempt::More | PopAttempt::Disk(_) => {
+        PopAttemptOutcome::Nothing | PopAttemptOutcome::More | PopAttemptOutcome::Disk(_) => {
             let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
             let deadline = asked.received + poll;
             tokio::spawn(async move {
@@ -107,7 +107,7 @@ pub(super) fn pop(
 async fn wait(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    job: Arc<PopJob>,
+    job: Arc<ValidatedPopRequest>,
     asked: &DeferredReply,
     deadline: Instant,
 ) {
@@ -119,8 +119,8 @@ async fn wait(
         Ok(popped) => {
             let (end, era) = (popped.end, popped.era);
             let said =
-                AckPayload::Frame(Box::new(pop_response(broker, &job, popped, &asked.reply)));
-            let pending = asked.pending(said, AckLevel::Confirmed, end, era);
+                SendAckPayload::Frame(Box::new(pop_response(broker, &job, popped, &asked.reply)));
+            let pending = asked.pending(said, SendAckLevel::Confirmed, end, era);
             return deferred::respond(broker, connection, pending);
         }
         Err(EmptyPopReason::Refused(refused)) => {
@@ -140,7 +140,7 @@ fn check(
     config: &BrokerConfig,
     header: &PopMessageRequestHeader,
     connection: u64,
-) -> Result<(PopJob, Duration), RequestError> {
+) -> Result<(ValidatedPopRequest, Duration), RequestError> {
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -187,7 +187,7 @@ pub(crate) fn job(
     (group, topic): (&str, &str),
     queue_id: i32,
     attempt: Option<Box<str>>,
-) -> Result<PopJob, RequestError> {
+) -> Result<ValidatedPopRequest, RequestError> {
     on_master(broker)?;
     let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
     if !perm::is_readable(config.broker_permission) {
@@ -237,7 +237,7 @@ pub(crate) fn job(
             "the consumer group[{group}] is forbidden for topic[{topic}]"
         )));
     }
-    if PopSource::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
+    if PopTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
         return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
@@ -245,7 +245,7 @@ pub(crate) fn job(
             ),
         ));
     }
-    Ok(PopJob {
+    Ok(ValidatedPopRequest {
         group: group.into(),
         topic: known,
         queue_id: (queue_id >= 0).then_some(queue_id),
@@ -275,7 +275,7 @@ fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestErro
     })
 }
 
-fn revive_queue_id(job: &PopJob) -> i32 {
+fn revive_queue_id(job: &ValidatedPopRequest) -> i32 {
     match job.attempt {
         Some(_) => ORDERED,
         None => 0,
@@ -283,7 +283,7 @@ fn revive_queue_id(job: &PopJob) -> i32 {
 }
 
 /// A response without messages. Java's consumer needs the fields.
-fn empty_response(job: &PopJob, code: i32) -> RemotingCommand {
+fn empty_response(job: &ValidatedPopRequest, code: i32) -> RemotingCommand {
     let header = PopMessageResponseHeader {
         invisible_time: job.invisible_ms,
         revive_qid: revive_queue_id(job),
@@ -304,9 +304,9 @@ fn push(list: &mut String, queue: PopQueueId, value: std::fmt::Arguments<'_>) {
 /// The frame with the messages.
 fn pop_response(
     broker: &BrokerState,
-    job: &PopJob,
+    job: &ValidatedPopRequest,
     popped: PopResult,
-    reply: &ReplyKey,
+    reply: &DetachedReplyTarget,
 ) -> BytesMut {
     let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
     for part in &popped.parts {
@@ -334,7 +334,7 @@ fn pop_response(
         msg_offset_info: Some(offsets),
         order_count_info: Some(counts).filter(|counts| !counts.is_empty()),
     };
-    let is_retry = |part: &PoppedQueueBatch| part.queue.source != PopSource::Topic;
+    let is_retry = |part: &PoppedQueueBatch| part.queue.source != PopTopicKind::Topic;
     let body: Bytes = if popped.parts.iter().any(is_retry) {
         under_original_topic(broker, job, &popped).into()
     } else {
@@ -361,11 +361,15 @@ fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
 
 /// A consumer does not know the retry topics of pops. It gets their messages with the original
 /// topic and a complete handle.
-fn under_original_topic(broker: &BrokerState, job: &PopJob, popped: &PopResult) -> Vec<u8> {
+fn under_original_topic(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    popped: &PopResult,
+) -> Vec<u8> {
     let mut body = Vec::with_capacity(popped.records.len() + 1024);
     for part in &popped.parts {
         let bytes = &popped.records[part.records.clone()];
-        if part.queue.source == PopSource::Topic {
+        if part.queue.source == PopTopicKind::Topic {
             body.extend_from_slice(bytes);
             continue;
         }
@@ -396,7 +400,7 @@ fn under_original_topic(broker: &BrokerState, job: &PopJob, popped: &PopResult) 
 /// The handle of a popped message.
 pub(crate) fn handle(
     broker: &BrokerState,
-    job: &PopJob,
+    job: &ValidatedPopRequest,
     part: &PoppedQueueBatch,
     offset: i64,
 ) -> ReceiptHandle {
@@ -432,16 +436,16 @@ impl PoppedMessageRef {
 }
 
 /// A checked request that changes leases.
-enum LeaseOperation {
+enum PopLeaseOperation {
     Acknowledge(Vec<PoppedMessageRef>),
     Extend(PoppedMessageRef, i64, i32),
 }
 
 /// Changes of leases that were not stored yet, and the responses that wait for that.
 #[derive(Default)]
-pub(super) struct PendingLeaseChanges {
-    writer: LeaseRecordWriter,
-    answers: Vec<(DeferredReply, AckPayload)>,
+pub(super) struct PendingPopLeaseChanges {
+    writer: PopLeaseRecordWriter,
+    answers: Vec<(DeferredReply, SendAckPayload)>,
 }
 
 /// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. [`finish`] stores the
@@ -450,7 +454,7 @@ pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     local: &mut ConnectionState,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
     if !broker.node.is_master() && request.header.ext_get(FORWARDED).is_none() {
@@ -486,7 +490,7 @@ pub(super) fn change_leases(
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         let _ = tokio::time::timeout(LEASE_LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
-        let mut changed = PendingLeaseChanges::default();
+        let mut changed = PendingPopLeaseChanges::default();
         let said = work.execute(&broker, &asked.reply, &mut changed.writer);
         changed.answers.push((asked, said));
         let mut out = BytesMut::new();
@@ -538,8 +542,8 @@ async fn forward_to_master(broker: &BrokerState, request: &RemotingCommand) -> R
 /// never for a slave that is away.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
-    changed: &mut PendingLeaseChanges,
-    pending: &mut Vec<PendingAck>,
+    changed: &mut PendingPopLeaseChanges,
+    pending: &mut Vec<PendingSendAck>,
     out: &mut BytesMut,
 ) {
     if changed.answers.is_empty() {
@@ -565,7 +569,7 @@ pub(super) fn finish(
     };
     let (end, level) = match appended {
         Some(appended) => (appended.end, putter.level(false, appended.end).0),
-        None => (0, AckLevel::Confirmed),
+        None => (0, SendAckLevel::Confirmed),
     };
     for (asked, said) in answers {
         if !asked.reply.oneway {
@@ -576,8 +580,8 @@ pub(super) fn finish(
 
 fn read_work(
     broker: &BrokerState,
-    request: &RequestView<'_>,
-) -> Result<LeaseOperation, RequestError> {
+    request: &RemotingRequestView<'_>,
+) -> Result<PopLeaseOperation, RequestError> {
     on_master(broker)?;
     match request.header.code {
         request_code::ACK_MESSAGE => {
@@ -588,7 +592,7 @@ fn read_work(
                 (header.queue_id, header.offset, 0),
                 &header.extra_info,
             )?;
-            Ok(LeaseOperation::Acknowledge(vec![named.0]))
+            Ok(PopLeaseOperation::Acknowledge(vec![named.0]))
         }
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
             let header: ChangeInvisibleTimeRequestHeader = request.header.header()?;
@@ -599,9 +603,9 @@ fn read_work(
                 &header.extra_info,
             )?;
             let time = header.invisible_time;
-            Ok(LeaseOperation::Extend(named, time, revive_queue_id))
+            Ok(PopLeaseOperation::Extend(named, time, revive_queue_id))
         }
-        _ => batch(request.body).map(LeaseOperation::Acknowledge),
+        _ => batch(request.body).map(PopLeaseOperation::Acknowledge),
     }
 }
 
@@ -671,9 +675,9 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
     let mut all = Vec::new();
     for ack in body.acks {
         let source = match &*ack.retry {
-            "1" => PopSource::Retry,
-            "2" => PopSource::RetryV2,
-            _ => PopSource::Topic,
+            "1" => PopTopicKind::Retry,
+            "2" => PopTopicKind::RetryV2,
+            _ => PopTopicKind::Topic,
         };
         let bits = STANDARD.decode(&ack.bit_set).map_err(|_| {
             RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
@@ -698,21 +702,21 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
     Ok(all)
 }
 
-impl LeaseOperation {
+impl PopLeaseOperation {
     /// Changes the leases in memory. Returns the content of the response. As in upstream, a handle
     /// that is not known or no longer valid is no error.
     fn execute(
         &self,
         broker: &BrokerState,
-        reply: &ReplyKey,
-        writer: &mut LeaseRecordWriter,
-    ) -> AckPayload {
+        reply: &DetachedReplyTarget,
+        writer: &mut PopLeaseRecordWriter,
+    ) -> SendAckPayload {
         match self {
             Self::Acknowledge(messages) => {
                 for message in messages {
                     leases::acknowledge(broker, &message.claim(), writer);
                 }
-                AckPayload::Done
+                SendAckPayload::Done
             }
             Self::Extend(message, time, revive_queue_id) => {
                 let new = leases::extend(broker, &message.claim(), *time, writer);
@@ -725,7 +729,7 @@ impl LeaseOperation {
                 let response = RemotingCommand::response(response_code::SUCCESS)
                     .with_header(&header)
                     .reply_to(reply);
-                AckPayload::Frame(Box::new(response.to_frame()))
+                SendAckPayload::Frame(Box::new(response.to_frame()))
             }
         }
     }
@@ -733,7 +737,10 @@ impl LeaseOperation {
 
 /// PEEK_MESSAGE (200052): the next messages of a group, which stay where they are. May read from
 /// disk.
-pub(crate) fn peek_message(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn peek_message(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let header: PeekMessageRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let config = broker.node.config();
@@ -758,7 +765,7 @@ pub(crate) fn peek_message(broker: &Arc<BrokerState>, request: &RemotingCommand)
 pub(super) async fn notification(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let header: NotificationRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let order = header.order.unwrap_or(false);
@@ -775,7 +782,10 @@ pub(super) async fn notification(
 }
 
 /// POLLING_INFO (200055): how many consumers of a group wait for a message.
-pub(crate) fn polling_info(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn polling_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let header: PollingInfoRequestHeader = request.header()?;
     topic_of(broker, &header.topic)?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);

@@ -6,14 +6,17 @@ use broker_core::BrokerState;
 use bytes::{Bytes, BytesMut};
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{HandlerResult, RequestError};
+use super::handler::{RequestError, RequestHandlerResult};
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
 /// Finds the messages of a topic that have a key, newest first. The index stores only hashes, which
 /// may collide, so the client compares the real keys.
-pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn query_message(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let text = |name: &str| request.ext(name).unwrap_or_default();
     let number = |name: &str, otherwise: i64| {
         request
@@ -64,7 +67,7 @@ pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand
 pub(crate) fn view_message_by_id(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let offset = request.ext("offset").unwrap_or_default();
     let record = offset
         .parse()

@@ -8,10 +8,10 @@ use protocol::message::push_property;
 use protocol::{RemotingCommand, response_code};
 use store::TIMER_DEL_UNIQKEY;
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok};
 use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
 use crate::messaging::inner::{InnerMessage, put_message};
-use crate::messaging::timers::{RecallHandle, TimerRules};
+use crate::messaging::timers::{DeliveryTimeLimits, RecallHandle};
 
 /// Tag of the record that recalls a message.
 const RECALL_TAG: &str = "_RECALL_TAG_";
@@ -21,7 +21,7 @@ const RECALL_TAG: &str = "_RECALL_TAG_";
 pub(crate) async fn recall_message(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     if let Some(address) = owner(&broker, &request).await {
         let passed = forwarded_request(&request);
         let response = broker.masters.invoke(&address, passed, FORWARD_TIMEOUT);
@@ -49,7 +49,7 @@ async fn owner(broker: &BrokerState, request: &RemotingCommand) -> Option<String
     owner.broker_addrs.get(&0).cloned()
 }
 
-fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RequestHandlerResult {
     let refuse =
         |code, remark: &str| Err(RequestError::new(code, format!("recall failed, {remark}")));
     let config = broker.node.config();
@@ -94,7 +94,7 @@ fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult
     if handle.broker_name != broker.node.name() {
         return illegal("broker service not available");
     }
-    let rules = TimerRules::new(broker, &config);
+    let rules = DeliveryTimeLimits::new(broker, &config);
     if !(1..rules.max_delay_ms).contains(&(handle.deliver_ms - now)) {
         return illegal("timestamp invalid");
     }

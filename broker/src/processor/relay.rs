@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use protocol::body::GetConsumerStatusBody;
-use protocol::json::{self, QueueKeyStyle};
+use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::message::MessageId;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{Connection, InvokeError};
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
 use super::reset_offset::VERSION_WITH_RESET;
 
 /// First client version that can answer these requests (V3_1_8_SNAPSHOT).
@@ -28,7 +28,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn get_consumer_running_info(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let relayed = with_fields(&request, &["consumerGroup", "clientId", "jstackEnable"]);
     call_consumer(&broker, relayed).await
 }
@@ -38,7 +38,7 @@ pub(crate) async fn get_consumer_running_info(
 pub(crate) async fn consume_message_directly(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     const FIELDS: &[&str] = &[
         "consumerGroup",
         "clientId",
@@ -75,7 +75,7 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     }
 }
 
-async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> HandlerResult {
+async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
     let (group, client_id) = (
         request.text("consumerGroup")?,
         request.text_or_blank("clientId"),
@@ -119,7 +119,7 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Handle
 pub(crate) async fn get_consumer_status(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let (topic, group) = (request.text("topic")?, request.text("group")?);
     let only = request.text_or_blank("clientAddr");
     let members = broker
@@ -163,7 +163,7 @@ pub(crate) async fn get_consumer_status(
                 .insert(client_id.to_string(), response.message_queue_table);
         }
     }
-    let text = json::to_vec(&status, QueueKeyStyle::for_language(request.language));
+    let text = json::to_vec(&status, JsonQueueKeyStyle::for_language(request.language));
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 

@@ -20,7 +20,7 @@ use protocol::message::{MessageId, find_property, property, set_property};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 
-use super::handler::{HandlerResult, RequestError};
+use super::handler::{RequestError, RequestHandlerResult};
 use crate::messaging::inner::{InnerMessage, put_message};
 use crate::messaging::properties::strip_broker_properties;
 
@@ -53,7 +53,7 @@ pub(crate) async fn send_reply_message(
     broker: Arc<BrokerState>,
     from: SocketAddr,
     request: RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let header = header(&request)?;
     broker
         .accepts_sends()

@@ -12,11 +12,11 @@ use broker_core::metadata::topic::Topic;
 use protocol::body::{
     MessageQueue, MessageQueueForC, MessageQueueMap, ResetOffsetBody, ResetOffsetBodyForC,
 };
-use protocol::json::{self, QueueKeyStyle};
+use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::{LanguageCode, RemotingCommand, request_code, response_code};
 use store::BoundaryType;
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
 use crate::messaging::{leases, pull};
 
 /// First client version that supports a reset (V3_0_7_SNAPSHOT).
@@ -25,7 +25,10 @@ pub(super) const VERSION_WITH_RESET: i32 = 28;
 const TO_THE_END: i64 = -1;
 
 /// Looks up offsets by time, so it may block.
-pub(crate) fn reset_offset(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn reset_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let (topic_name, group) = (request.text("topic")?, request.text("group")?);
     let timestamp = request.number_or("timestamp", TO_THE_END);
     tracing::info!(topic = topic_name, group, timestamp, "reset offsets");
@@ -46,7 +49,7 @@ pub(crate) fn reset_offset(broker: &Arc<BrokerState>, request: &RemotingCommand)
     Ok(
         RemotingCommand::response(response_code::SUCCESS).with_body(json::to_vec(
             &body,
-            QueueKeyStyle::for_language(request.language),
+            JsonQueueKeyStyle::for_language(request.language),
         )),
     )
 }
@@ -187,13 +190,13 @@ fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
         let body = ResetOffsetBodyForC {
             offset_table: targets.iter().map(entry).collect(),
         };
-        return json::to_vec(&body, QueueKeyStyle::Escaped);
+        return json::to_vec(&body, JsonQueueKeyStyle::Escaped);
     }
     json::to_vec(
         &ResetOffsetBody {
             offset_table: targets.clone(),
         },
-        QueueKeyStyle::for_language(language),
+        JsonQueueKeyStyle::for_language(language),
     )
 }
 

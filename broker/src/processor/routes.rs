@@ -10,44 +10,44 @@ use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 
 use broker_core::BrokerState;
-use broker_core::access::ActionSet as A;
+use broker_core::access::AclActionSet as A;
 use broker_core::node::role::ReplicaRole;
 use protocol::{RemotingCommand, request_code as code};
 use remoting::Connection;
 
 use super::access::{self, RequiredPermission};
-use super::handler::{HandlerResult, RequestError};
+use super::handler::{RequestError, RequestHandlerResult};
 use super::{
     accounts, assignment, client_manage, cold_data, config, connections, consumer_manage,
     consumption, dledger, groups, maintenance, pop, query_message, recall, relay, reply,
     reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread, users,
 };
-use crate::context::AdminContext;
+use crate::context::BrokerServices;
 use crate::ha::{metadata_sync, peer};
 
 /// A response that is computed asynchronously.
-pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
+pub(super) type RequestHandlerFuture = Pin<Box<dyn Future<Output = RequestHandlerResult> + Send>>;
 
 /// Where and how a request is served.
 #[derive(Clone, Copy)]
-pub(super) enum RouteHandler {
+pub(super) enum RequestCodeHandler {
     /// Directly on the connection's task. The function must not block.
-    Inline(fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult),
+    Inline(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Inline`, for requests about the connection itself.
-    Client(fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> HandlerResult),
+    Client(fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> RequestHandlerResult),
     /// On a thread that may block, for functions that read or write files or wait for the log.
-    Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult),
+    Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that need more of the broker than its state, for example the
     /// Raft group.
-    Commanding(fn(&Arc<AdminContext>, &RemotingCommand) -> HandlerResult),
+    Commanding(fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult),
     /// Asks a client first.
-    Relay(fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> HandlerFuture),
+    Relay(fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> RequestHandlerFuture),
 }
 
 /// A request code and how it is served.
-pub(super) struct RequestRoute {
+pub(super) struct RequestDispatchEntry {
     code: i32,
-    pub(super) serve: RouteHandler,
+    pub(super) serve: RequestCodeHandler,
     /// Whether only a master serves the request.
     pub(super) on_master: bool,
     /// Whether a successful response promises that a topic or group exists or is deleted. Such a
@@ -59,8 +59,8 @@ pub(super) struct RequestRoute {
     needs: RequiredPermission,
 }
 
-impl RequestRoute {
-    const fn new(code: i32, serve: RouteHandler) -> Self {
+impl RequestDispatchEntry {
+    const fn new(code: i32, serve: RequestCodeHandler) -> Self {
         Self {
             code,
             serve,
@@ -72,37 +72,37 @@ impl RequestRoute {
 
     const fn inline(
         code: i32,
-        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult,
+        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RouteHandler::Inline(serve))
+        Self::new(code, RequestCodeHandler::Inline(serve))
     }
 
     const fn client(
         code: i32,
-        serve: fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> HandlerResult,
+        serve: fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RouteHandler::Client(serve))
+        Self::new(code, RequestCodeHandler::Client(serve))
     }
 
     const fn blocking(
         code: i32,
-        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult,
+        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RouteHandler::Blocking(serve))
+        Self::new(code, RequestCodeHandler::Blocking(serve))
     }
 
     const fn commanding(
         code: i32,
-        serve: fn(&Arc<AdminContext>, &RemotingCommand) -> HandlerResult,
+        serve: fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RouteHandler::Commanding(serve))
+        Self::new(code, RequestCodeHandler::Commanding(serve))
     }
 
     const fn relay(
         code: i32,
-        ask: fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> HandlerFuture,
+        ask: fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> RequestHandlerFuture,
     ) -> Self {
-        Self::new(code, RouteHandler::Relay(ask))
+        Self::new(code, RequestCodeHandler::Relay(ask))
     }
 
     const fn on_master(self) -> Self {
@@ -125,7 +125,7 @@ impl RequestRoute {
 
     /// Finds the row of a request code.
     pub(super) fn of(code: i32) -> Option<&'static Self> {
-        static BY_CODE: LazyLock<HashMap<i32, &'static RequestRoute>> =
+        static BY_CODE: LazyLock<HashMap<i32, &'static RequestDispatchEntry>> =
             LazyLock::new(|| ROUTES.iter().map(|route| (route.code, route)).collect());
         BY_CODE.get(&code).copied()
     }
@@ -155,73 +155,73 @@ impl RequestRoute {
     }
 }
 
-const ROUTES: &[RequestRoute] = &[
-    RequestRoute::blocking(code::QUERY_MESSAGE, query_message::query_message)
+const ROUTES: &[RequestDispatchEntry] = &[
+    RequestDispatchEntry::blocking(code::QUERY_MESSAGE, query_message::query_message)
         .needs(RequiredPermission::topic(A::SUB.or(A::GET))),
-    RequestRoute::blocking(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
+    RequestDispatchEntry::blocking(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
         .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
     )
     .needs(RequiredPermission::group(A::SUB)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
     )
     .on_master()
     .needs(RequiredPermission::topic(A::UPDATE)),
-    RequestRoute::client(code::HEART_BEAT, client_manage::heartbeat)
+    RequestDispatchEntry::client(code::HEART_BEAT, client_manage::heartbeat)
         .wait_for_metadata()
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_heartbeat)),
-    RequestRoute::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
+    RequestDispatchEntry::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
         .needs(RequiredPermission::group(A::SUB).if_named()),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::CHECK_CLIENT_CONFIG,
         client_manage::check_client_config,
     )
     .needs(RequiredPermission::ACCOUNT),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_CONSUMER_LIST_BY_GROUP,
         consumer_manage::get_consumer_list_by_group,
     )
     .needs(RequiredPermission::group(A::SUB.or(A::GET))),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::QUERY_CONSUMER_OFFSET,
         consumer_manage::query_consumer_offset,
     )
     .needs(RequiredPermission::both(A::SUB.or(A::GET))),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
     .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::SEARCH_OFFSET_BY_TIMESTAMP,
         consumer_manage::search_offset_by_timestamp,
     )
     .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::inline(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
+    RequestDispatchEntry::inline(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
         .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
+    RequestDispatchEntry::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
         .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::GET_EARLIEST_MSG_STORETIME,
         consumer_manage::get_earliest_msg_storetime,
     )
     .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::inline(code::LOCK_BATCH_MQ, consumer_manage::lock_batch_mq)
+    RequestDispatchEntry::inline(code::LOCK_BATCH_MQ, consumer_manage::lock_batch_mq)
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
-    RequestRoute::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
+    RequestDispatchEntry::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_TOPIC,
         topics::update_and_create_topic,
     )
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::topic(A::CREATE).admin_only()),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_TOPIC_LIST,
         topics::update_and_create_topic_list,
     )
@@ -232,22 +232,22 @@ const ROUTES: &[RequestRoute] = &[
             .in_body(access::of_topics)
             .admin_only(),
     ),
-    RequestRoute::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
+    RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
         .needs(RequiredPermission::topic(A::DELETE).admin_only()),
-    RequestRoute::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
+    RequestDispatchEntry::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
         .needs(RequiredPermission::topic(A::LIST)),
-    RequestRoute::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config)
+    RequestDispatchEntry::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config)
         .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER,
         topics::get_system_topic_list,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
+    RequestDispatchEntry::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
         .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
+    RequestDispatchEntry::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
         .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
         groups::update_and_create_subscription_group,
     )
@@ -258,7 +258,7 @@ const ROUTES: &[RequestRoute] = &[
             .in_body(access::of_group)
             .admin_only(),
     ),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST,
         groups::update_and_create_subscription_group_list,
     )
@@ -269,259 +269,259 @@ const ROUTES: &[RequestRoute] = &[
             .in_body(access::of_groups)
             .admin_only(),
     ),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_all_subscription_group,
     ),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_subscription_group,
     )
     .needs(RequiredPermission::group(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::DELETE_SUBSCRIPTIONGROUP,
         groups::delete_subscription_group,
     )
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::group(A::DELETE).admin_only()),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_CONSUMER_CONNECTION_LIST,
         connections::get_consumer_connection_list,
     )
     .needs(RequiredPermission::group(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_PRODUCER_CONNECTION_LIST,
         connections::get_producer_connection_list,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_ALL_PRODUCER_INFO,
         connections::get_all_producer_info,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::blocking(code::GET_CONSUME_STATS, consumption::get_consume_stats)
+    RequestDispatchEntry::blocking(code::GET_CONSUME_STATS, consumption::get_consume_stats)
         .needs(RequiredPermission::both(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::GET_BROKER_CONSUME_STATS,
         consumption::get_broker_consume_stats,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::QUERY_TOPIC_CONSUME_BY_WHO,
         consumption::query_topic_consume_by_who,
     )
     .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::QUERY_TOPICS_BY_CONSUMER,
         consumption::query_topics_by_consumer,
     )
     .needs(RequiredPermission::group(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::QUERY_SUBSCRIPTION_BY_CONSUMER,
         consumption::query_subscription_by_consumer,
     )
     .needs(RequiredPermission::both(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::QUERY_CONSUME_TIME_SPAN,
         consumption::query_consume_time_span,
     )
     .needs(RequiredPermission::both(A::GET)),
-    RequestRoute::inline(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
+    RequestDispatchEntry::inline(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
         .needs(RequiredPermission::both(A::UPDATE)),
-    RequestRoute::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
+    RequestDispatchEntry::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
         .needs(RequiredPermission::both(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::INVOKE_BROKER_TO_RESET_OFFSET,
         reset_offset::reset_offset,
     )
     .needs(RequiredPermission::both(A::UPDATE)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::QUERY_CORRECTION_OFFSET,
         consumption::query_correction_offset,
     )
     .needs(RequiredPermission::topic(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_AND_GET_GROUP_FORBIDDEN,
         groups::update_and_get_group_forbidden,
     )
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::both(A::UPDATE)),
-    RequestRoute::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
+    RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
     .needs(RequiredPermission::topic(A::PUB).for_users()),
-    RequestRoute::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
+    RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
     .needs(RequiredPermission::topic(A::PUB).for_users()),
-    RequestRoute::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
+    RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
     })
     .needs(RequiredPermission::both(A::GET)),
-    RequestRoute::relay(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
+    RequestDispatchEntry::relay(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
         Box::pin(relay::get_consumer_running_info(b, r))
     })
     .needs(RequiredPermission::group(A::GET)),
-    RequestRoute::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, _, r| {
+    RequestDispatchEntry::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, _, r| {
         Box::pin(relay::consume_message_directly(b, r))
     })
     .needs(RequiredPermission::both(A::SUB).if_named()),
-    RequestRoute::commanding(
+    RequestDispatchEntry::commanding(
         code::GET_BROKER_RUNTIME_INFO,
         runtime_info::get_broker_runtime_info,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
+    RequestDispatchEntry::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
         .on_master()
         .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::VIEW_BROKER_STATS_DATA,
         maintenance::view_broker_stats_data,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::inline(code::GET_BROKER_CONFIG, config::get_broker_config)
+    RequestDispatchEntry::inline(code::GET_BROKER_CONFIG, config::get_broker_config)
         .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::blocking(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
+    RequestDispatchEntry::blocking(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::inline(code::GET_BROKER_HA_STATUS, slave_sync::get_broker_ha_status)
+    RequestDispatchEntry::inline(code::GET_BROKER_HA_STATUS, slave_sync::get_broker_ha_status)
         .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::CLEAN_EXPIRED_CONSUMEQUEUE,
         maintenance::clean_expired_consume_queue,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::DELETE_EXPIRED_COMMITLOG,
         maintenance::delete_expired_commit_log,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::inline(peer::HA_PEER_INFO, |broker, request| {
+    RequestDispatchEntry::inline(peer::HA_PEER_INFO, |broker, request| {
         Ok(peer::get_peer_info(broker, request))
     })
     .needs(RequiredPermission::BROKER),
-    RequestRoute::inline(peer::HA_FOLLOW, |broker, request| {
+    RequestDispatchEntry::inline(peer::HA_FOLLOW, |broker, request| {
         Ok(peer::follow(broker, request))
     })
     .needs(RequiredPermission::BROKER),
-    RequestRoute::blocking(peer::HA_CHECKSUMS, |broker, request| {
+    RequestDispatchEntry::blocking(peer::HA_CHECKSUMS, |broker, request| {
         Ok(peer::get_checksums(broker, request))
     })
     .needs(RequiredPermission::BROKER),
-    RequestRoute::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {
+    RequestDispatchEntry::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {
         Ok(peer::exchange_ha_info(broker, request))
     })
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG,
         cold_data::update_group_config,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG,
         cold_data::remove_group_config,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::inline(code::GET_COLD_DATA_FLOW_CTR_INFO, cold_data::get_info)
+    RequestDispatchEntry::inline(code::GET_COLD_DATA_FLOW_CTR_INFO, cold_data::get_info)
         .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
+    RequestDispatchEntry::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
         .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::commanding(code::DLEDGER_STATUS, dledger::get_status)
+    RequestDispatchEntry::commanding(code::DLEDGER_STATUS, dledger::get_status)
         .needs(RequiredPermission::cluster(A::GET)),
-    RequestRoute::commanding(
+    RequestDispatchEntry::commanding(
         code::DLEDGER_TRANSFER_LEADERSHIP,
         dledger::transfer_leadership,
     )
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::commanding(code::DLEDGER_ADD_MEMBER, dledger::add_member)
+    RequestDispatchEntry::commanding(code::DLEDGER_ADD_MEMBER, dledger::add_member)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::commanding(code::DLEDGER_REMOVE_MEMBER, dledger::remove_member)
+    RequestDispatchEntry::commanding(code::DLEDGER_REMOVE_MEMBER, dledger::remove_member)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_ALL_CONSUMER_OFFSET,
         slave_sync::get_all_consumer_offset,
     ),
-    RequestRoute::inline(code::GET_ALL_DELAY_OFFSET, slave_sync::get_all_delay_offset),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(code::GET_ALL_DELAY_OFFSET, slave_sync::get_all_delay_offset),
+    RequestDispatchEntry::inline(
         code::GET_TIMER_CHECK_POINT,
         slave_sync::get_timer_check_point,
     ),
-    RequestRoute::blocking(code::GET_TIMER_METRICS, slave_sync::get_timer_metrics),
-    RequestRoute::relay(code::RECALL_MESSAGE, |b, _, r| {
+    RequestDispatchEntry::blocking(code::GET_TIMER_METRICS, slave_sync::get_timer_metrics),
+    RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, _, r| {
         Box::pin(recall::recall_message(b, r))
     })
     .needs(RequiredPermission::topic(A::PUB)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::NOTIFY_MIN_BROKER_ID_CHANGE,
         slave_sync::notify_min_broker_id_change,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::GET_ALL_MESSAGE_REQUEST_MODE,
         slave_sync::get_all_message_request_mode,
     ),
-    RequestRoute::blocking(code::UPDATE_AND_CREATE_ACL_CONFIG, accounts::update_account)
+    RequestDispatchEntry::blocking(code::UPDATE_AND_CREATE_ACL_CONFIG, accounts::update_account)
         .needs(RequiredPermission::SUPER_USER.admin_only()),
-    RequestRoute::blocking(code::DELETE_ACL_CONFIG, accounts::delete_account)
+    RequestDispatchEntry::blocking(code::DELETE_ACL_CONFIG, accounts::delete_account)
         .needs(RequiredPermission::SUPER_USER.admin_only()),
-    RequestRoute::blocking(
+    RequestDispatchEntry::blocking(
         code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG,
         accounts::update_white_list,
     )
     .needs(RequiredPermission::SUPER_USER.admin_only()),
-    RequestRoute::inline(code::GET_BROKER_CLUSTER_ACL_INFO, accounts::get_versions),
-    RequestRoute::relay(code::AUTH_CREATE_USER, |b, from, r| {
+    RequestDispatchEntry::inline(code::GET_BROKER_CLUSTER_ACL_INFO, accounts::get_versions),
+    RequestDispatchEntry::relay(code::AUTH_CREATE_USER, |b, from, r| {
         Box::pin(users::change(b, from, r, users::create_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::relay(code::AUTH_UPDATE_USER, |b, from, r| {
+    RequestDispatchEntry::relay(code::AUTH_UPDATE_USER, |b, from, r| {
         Box::pin(users::change(b, from, r, users::update_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::relay(code::AUTH_DELETE_USER, |b, from, r| {
+    RequestDispatchEntry::relay(code::AUTH_DELETE_USER, |b, from, r| {
         Box::pin(users::change(b, from, r, users::delete_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::blocking(code::AUTH_GET_USER, users::get_user)
+    RequestDispatchEntry::blocking(code::AUTH_GET_USER, users::get_user)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
-    RequestRoute::blocking(code::AUTH_LIST_USER, users::list_users)
+    RequestDispatchEntry::blocking(code::AUTH_LIST_USER, users::list_users)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
-    RequestRoute::relay(code::AUTH_CREATE_ACL, |b, from, r| {
+    RequestDispatchEntry::relay(code::AUTH_CREATE_ACL, |b, from, r| {
         Box::pin(users::change(b, from, r, users::grant))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::relay(code::AUTH_UPDATE_ACL, |b, from, r| {
+    RequestDispatchEntry::relay(code::AUTH_UPDATE_ACL, |b, from, r| {
         Box::pin(users::change(b, from, r, users::grant))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::relay(code::AUTH_DELETE_ACL, |b, from, r| {
+    RequestDispatchEntry::relay(code::AUTH_DELETE_ACL, |b, from, r| {
         Box::pin(users::change(b, from, r, users::revoke))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestRoute::blocking(code::AUTH_GET_ACL, users::get_acl)
+    RequestDispatchEntry::blocking(code::AUTH_GET_ACL, users::get_acl)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
-    RequestRoute::blocking(code::AUTH_LIST_ACL, users::list_acls)
+    RequestDispatchEntry::blocking(code::AUTH_LIST_ACL, users::list_acls)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
-    RequestRoute::blocking(metadata_sync::ALL_USERS, users::all_for_slaves)
+    RequestDispatchEntry::blocking(metadata_sync::ALL_USERS, users::all_for_slaves)
         .needs(RequiredPermission::BROKER),
-    RequestRoute::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
+    RequestDispatchEntry::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
     .needs(RequiredPermission::ACCOUNT),
-    RequestRoute::inline(
+    RequestDispatchEntry::inline(
         code::SET_MESSAGE_REQUEST_MODE,
         assignment::set_message_request_mode,
     )
     .on_master()
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestRoute::blocking(code::PEEK_MESSAGE, pop::peek_message)
+    RequestDispatchEntry::blocking(code::PEEK_MESSAGE, pop::peek_message)
         .needs(RequiredPermission::both(A::SUB)),
-    RequestRoute::relay(code::NOTIFICATION, |b, _, r| {
+    RequestDispatchEntry::relay(code::NOTIFICATION, |b, _, r| {
         Box::pin(pop::notification(b, r))
     })
     .needs(RequiredPermission::both(A::SUB)),
-    RequestRoute::inline(code::POLLING_INFO, pop::polling_info)
+    RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),
 ];
 
@@ -540,7 +540,8 @@ pub(super) fn needs(request: i32) -> RequiredPermission {
         code::BATCH_ACK_MESSAGE => RequiredPermission::both(A::SUB).in_body(access::of_batch_ack),
         // Clients of 4.x do not name the topic.
         code::END_TRANSACTION => RequiredPermission::topic(A::PUB).if_named(),
-        _ => RequestRoute::of(request).map_or(RequiredPermission::ACCOUNT, |route| route.needs),
+        _ => RequestDispatchEntry::of(request)
+            .map_or(RequiredPermission::ACCOUNT, |route| route.needs),
     }
 }
 
@@ -586,7 +587,7 @@ mod tests {
 
     use broker_core::access::users::User;
     use broker_core::config_file::ConfigFileWriter;
-    use broker_core::metadata::committer::LocalFileCommitter;
+    use broker_core::metadata::committer::LocalMetadataCommitter;
     use broker_core::metadata::users::UserManager;
     use broker_core::node::settings::AuthSettings;
 
@@ -680,8 +681,8 @@ mod tests {
         }
         let frame = command.to_frame();
         let (kind, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
-        let request = remoting::RequestView {
-            header: protocol::HeaderView::parse(kind, header).unwrap(),
+        let request = remoting::RemotingRequestView {
+            header: protocol::RemotingHeaderView::parse(kind, header).unwrap(),
             body,
             serialize_type: kind,
             frame_len: frame.len(),
@@ -775,7 +776,7 @@ mod tests {
             ..AuthSettings::default()
         };
         let path = directory.path().join("users.json");
-        let files = Arc::new(LocalFileCommitter::new(Arc::clone(&saver)));
+        let files = Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver)));
         let clock = Arc::new(store::SystemClock);
         let users = UserManager::load(path, settings, saver, clock, files).unwrap();
         let guard = access::Authorizer::Users(Arc::new(users), requests::CLUSTER.into());

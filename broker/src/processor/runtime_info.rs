@@ -1,5 +1,5 @@
-//! GET_BROKER_RUNTIME_INFO (28): the statistics that `clusterList`, `brokerStatus` and the dashboard
-//! show.
+//! GET_BROKER_RUNTIME_INFO (28): the statistics that `clusterList`, `brokerStatus` and the
+//! dashboard show.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,8 +10,8 @@ use broker_core::node::metrics::LatencyHistogram;
 use protocol::body::KVTable;
 use protocol::{RemotingCommand, VERSION};
 
-use super::handler::{HandlerResult, ok_json};
-use crate::context::AdminContext;
+use super::handler::{RequestHandlerResult, ok_json};
+use crate::context::BrokerServices;
 
 /// Name of the version in [`VERSION`], as tools print it.
 const VERSION_DESC: &str = "V4_9_8";
@@ -48,15 +48,15 @@ const ZEROS: [&str; 15] = [
 const NO_TRANSIENT_POOL: &str = "2147483647";
 
 pub(crate) fn get_broker_runtime_info(
-    context: &Arc<AdminContext>,
+    context: &Arc<BrokerServices>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     ok_json(&KVTable {
         table: table(context),
     })
 }
 
-fn table(context: &AdminContext) -> BTreeMap<String, String> {
+fn table(context: &BrokerServices) -> BTreeMap<String, String> {
     let broker = &context.state;
     let mut table = BTreeMap::new();
     let mut put = |key: &str, value: String| {

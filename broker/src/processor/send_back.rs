@@ -7,10 +7,10 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{SCHEDULE_TOPIC, perm};
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::message::{RecordView, find_property, property};
+use protocol::message::{MessageRecordView, find_property, property};
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok};
 use crate::messaging::inner::{self, InnerMessage};
 use crate::messaging::retries::retry_properties;
 
@@ -25,7 +25,7 @@ const FIRST_RETRY_LEVEL: i32 = 3;
 pub(crate) fn consumer_send_msg_back(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let group_name = request.text("group")?;
     let offset = request.number::<i64>("offset")?;
     if !broker.node.is_master() {
@@ -74,7 +74,7 @@ pub(crate) fn consumer_send_msg_back(
         .and_then(|offset| broker.store.record_at(offset));
     let record = bytes
         .as_ref()
-        .and_then(|bytes| RecordView::parse(bytes).ok());
+        .and_then(|bytes| MessageRecordView::parse(bytes).ok());
     let Some(record) = record else {
         return Err(RequestError::system_error(format!(
             "look message by offset failed, {offset}"

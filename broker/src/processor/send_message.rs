@@ -7,19 +7,19 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::ack::{AckLevel, AckPayload, PendingAck, SendAck};
+use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckPayload};
 use broker_core::metadata::topic::Topic;
 use bytes::BytesMut;
 use protocol::request_code;
 use protocol::send::SendHeader;
 use remoting::Connection;
-use remoting::server::RequestView;
+use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
 use super::{ConnectionState, pop};
-use crate::messaging::group_commit::{self, AckWriter};
+use crate::messaging::group_commit::{self, SendAckWriter};
 use crate::messaging::put::{
-    AppendedMessage, MessageAppender, MessageHandle, ProducerRequest, ResolvedTopic,
+    AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic, TransactionOrRecallHandle,
 };
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
@@ -30,7 +30,7 @@ pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     local: &mut ConnectionState,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
     // `config` and `topics` are taken out of `local` and put back below. Cloning the `Arc`s would
@@ -49,7 +49,7 @@ pub(super) fn send(
     let stored = SendHeader::parse(&request.header)
         .map_err(RequestError::from)
         .and_then(|header| {
-            let sent = ProducerRequest {
+            let sent = ProducerSendRequest {
                 header: &header,
                 body: request.body,
                 batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
@@ -83,20 +83,20 @@ pub(super) fn send(
 /// Keeps the response of a stored message until the message is as durable as its level requires.
 fn queue_ack(
     local: &mut ConnectionState,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     stored: AppendedMessage<'_>,
     era: u64,
 ) {
     let appended = stored.appended;
     let said = match stored.ticket {
-        Some(MessageHandle::Transaction(id)) => AckPayload::HalfMessage(id),
-        Some(MessageHandle::Recall(handle)) => AckPayload::Waiting(handle),
+        Some(TransactionOrRecallHandle::Transaction(id)) => SendAckPayload::HalfMessage(id),
+        Some(TransactionOrRecallHandle::Recall(handle)) => SendAckPayload::Waiting(handle),
         None if appended.records.len() > 1 => {
-            AckPayload::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
+            SendAckPayload::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
         }
-        None => AckPayload::Message,
+        None => SendAckPayload::Message,
     };
-    let pending = PendingAck {
+    let pending = PendingSendAck {
         level: stored.level,
         answer: SendAck {
             opaque: request.header.opaque,
@@ -133,7 +133,7 @@ pub(super) fn finish(
         return;
     }
     if std::mem::take(&mut local.has_others) {
-        for (PendingAck { level, answer }, topic) in local.unannounced.drain(..) {
+        for (PendingSendAck { level, answer }, topic) in local.unannounced.drain(..) {
             respond_when_registered(broker, connection, level, answer, topic);
         }
         pop::finish(broker, &mut local.changed, &mut local.pending, out);
@@ -143,7 +143,7 @@ pub(super) fn finish(
         return;
     }
     broker.store.drive();
-    let mut round = AckWriter::new(broker);
+    let mut round = SendAckWriter::new(broker);
     round.write_acks(connection, pending.drain(..), out, ids);
     round.end();
 }
@@ -154,7 +154,7 @@ pub(super) fn finish(
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    level: AckLevel,
+    level: SendAckLevel,
     response: SendAck,
     topic: Arc<Topic>,
 ) {

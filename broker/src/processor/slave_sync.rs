@@ -7,7 +7,7 @@ use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
 use super::consumer_manage::knows_offsets;
-use super::handler::{HandlerResult, RequestError, ok, ok_json, ok_text};
+use super::handler::{RequestError, RequestHandlerResult, ok, ok_json, ok_text};
 use crate::ha;
 use crate::ha::metadata_sync;
 
@@ -20,7 +20,7 @@ const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) fn get_all_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     knows_offsets(broker)?;
     let Some(after) = request.ext(metadata_sync::OFFSETS_AFTER) else {
         return ok_text(broker.metadata.offsets.encode());
@@ -41,7 +41,7 @@ pub(crate) fn get_all_consumer_offset(
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let response = ok_text(broker.schedule.encode_for_slaves())?;
     if request.ext(metadata_sync::DELIVERED_BELOW).is_none() {
         return Ok(response);
@@ -55,7 +55,7 @@ pub(crate) fn get_all_delay_offset(
 pub(crate) fn get_timer_check_point(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     match broker.timers.encode_for_slaves() {
         Some(checkpoint) => Ok(ok()?.with_body(checkpoint)),
         None => Err(RequestError::system_error("The checkpoint is null")),
@@ -66,7 +66,7 @@ pub(crate) fn get_timer_check_point(
 pub(crate) fn get_timer_metrics(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     match broker.timer_metrics() {
         Some(metrics) => ok_text(metrics),
         None => Err(RequestError::system_error("The timerMessageStore is null")),
@@ -77,7 +77,7 @@ pub(crate) fn get_timer_metrics(
 pub(crate) fn get_all_message_request_mode(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     ok_json(&broker.metadata.request_modes.wrapper())
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn get_all_message_request_mode(
 pub(crate) fn notify_min_broker_id_change(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     if request.ext("brokerName") == Some(broker.node.name()) {
         broker.node.registrar.register_all();
     }
@@ -98,6 +98,6 @@ pub(crate) fn notify_min_broker_id_change(
 pub(crate) fn get_broker_ha_status(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     ok_json(&ha::status(broker))
 }

@@ -12,7 +12,7 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{
-    ExtFieldAccess, HandlerResult, RequestError, body, invalid, ok, ok_json, ok_keyed, page,
+    ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
 use crate::messaging::retries::pop_retry_topics;
 
@@ -20,7 +20,7 @@ use crate::messaging::retries::pop_retry_topics;
 pub(crate) fn update_and_create_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text_or_blank("topic");
     check_topic_name(broker, name)?;
     let before = broker.metadata.topics.get(name);
@@ -50,7 +50,7 @@ pub(crate) fn update_and_create_topic(
 pub(crate) fn update_and_create_topic_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let mut list: CreateTopicListRequestBody = body(request)?;
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;
@@ -84,7 +84,10 @@ fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError
 /// `mqadmin deleteSubGroup` of 5.x deletes the group's topics at every address of the cluster and
 /// stops at the first error. So a slave accepts the request. It does nothing, because it copies the
 /// deletion from its master.
-pub(crate) fn delete_topic(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(crate) fn delete_topic(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     match broker.node.role.current().role {
         ReplicaRole::Master => {}
         ReplicaRole::Slave => return ok(),
@@ -135,7 +138,7 @@ pub(super) fn delete_topics(
 pub(crate) fn get_all_topic_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let table = broker.metadata.topics.table();
     let topics = table.sorted();
     let page = page(
@@ -157,7 +160,7 @@ pub(crate) fn get_all_topic_config(
 pub(crate) fn get_topic_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("topic")?;
     match broker.metadata.topics.get(name) {
         Some(topic) => ok_json(&topic.config),
@@ -172,7 +175,7 @@ pub(crate) fn get_topic_config(
 pub(crate) fn get_system_topic_list(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     ok_json(&TopicList {
         broker_addr: None,
         topic_list: broker
@@ -189,7 +192,7 @@ pub(crate) fn get_system_topic_list(
 pub(crate) fn get_topic_stats_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("topic")?;
     let topic = broker
         .metadata

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::ack::{AckPayload, PendingAck};
+use broker_core::ack::{PendingSendAck, SendAckPayload};
 use bytes::BytesMut;
 use protocol::header::EndTransactionRequestHeader;
-use protocol::message::{MessageId, RecordView};
+use protocol::message::{MessageId, MessageRecordView};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use remoting::server::RequestView;
+use remoting::server::RemotingRequestView;
 
 use super::deferred::{self, DeferredReply};
-use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok};
 use super::{ConnectionState, busy};
 use crate::messaging::half_queue;
 use crate::messaging::put::MessageAppender;
@@ -30,10 +30,10 @@ pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     local: &mut ConnectionState,
-    request: &RequestView<'_>,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    let ending = match EndTransactionJob::read(broker, request) {
+    let ending = match ParsedEndTransaction::read(broker, request) {
         Ok(ending) => ending,
         Err(refused) => return refused.write(request, out),
     };
@@ -75,8 +75,8 @@ pub(super) fn end_transaction(
 fn end_transaction_slow(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    ending: EndTransactionJob,
-    request: &RequestView<'_>,
+    ending: ParsedEndTransaction,
+    request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
     let (state, connection) = (Arc::clone(broker), Arc::clone(connection));
@@ -106,7 +106,7 @@ fn end_transaction_slow(
 }
 
 /// A parsed END_TRANSACTION request.
-struct EndTransactionJob {
+struct ParsedEndTransaction {
     header: EndTransactionRequestHeader,
     decision: TransactionDecision,
     /// Position of the half message in the log.
@@ -114,8 +114,8 @@ struct EndTransactionJob {
     asked: DeferredReply,
 }
 
-impl EndTransactionJob {
-    fn read(broker: &BrokerState, request: &RequestView<'_>) -> Result<Self, RequestError> {
+impl ParsedEndTransaction {
+    fn read(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Result<Self, RequestError> {
         if !broker.node.is_master() {
             let (_, why) = broker.not_master();
             return Err(RequestError::new(response_code::SLAVE_NOT_AVAILABLE, why));
@@ -141,7 +141,7 @@ impl EndTransactionJob {
         &self,
         putter: &MessageAppender<'_>,
         half_message: &[u8],
-    ) -> Result<PendingAck, RequestError> {
+    ) -> Result<PendingSendAck, RequestError> {
         let era = putter.broker.acks.epoch();
         let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
         let EndTransactionRequestHeader {
@@ -155,7 +155,7 @@ impl EndTransactionJob {
         let ended = putter.end_transaction(&half, self.decision)?;
         Ok(self
             .asked
-            .pending(AckPayload::Done, ended.level, ended.end, era))
+            .pending(SendAckPayload::Done, ended.level, ended.end, era))
     }
 }
 
@@ -168,14 +168,14 @@ fn not_found() -> RequestError {
 pub(crate) fn resume_check_half_message(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let id = request.text("msgId")?;
     let record = MessageId::parse(id)
         .and_then(|id| u64::try_from(id.offset).ok())
         .and_then(|position| broker.store.record_at(position));
     let record = record
         .as_deref()
-        .and_then(|bytes| RecordView::parse(bytes).ok());
+        .and_then(|bytes| MessageRecordView::parse(bytes).ok());
     let Some(record) = record else {
         return Err(RequestError::system_error(format!(
             "can not find message by the id {id}"

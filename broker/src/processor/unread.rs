@@ -7,19 +7,19 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::metadata::subscription::is_system_group;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, Topic};
-use broker_core::pop::PopSource;
+use broker_core::pop::PopTopicKind;
 use protocol::RemotingCommand;
 use protocol::body::{UnreadByGroup, UnreadMessages};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use super::consumption::subscribed_topic;
-use super::handler::{HandlerResult, RequestError, ok_json};
+use super::handler::{RequestError, RequestHandlerResult, ok_json};
 
 /// Opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     if !broker.half_messages.is_loaded() {
         let still = "this master is still reading which transactions are open";
         return Err(RequestError::system_error(still));
@@ -78,7 +78,7 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
 
 /// The topic whose popped messages this group retries from this retry topic.
 fn original<'a>(broker: &BrokerState, group: &str, retries: &'a str) -> Option<&'a str> {
-    [PopSource::Retry, PopSource::RetryV2]
+    [PopTopicKind::Retry, PopTopicKind::RetryV2]
         .into_iter()
         .filter_map(|source| source.original(group, retries))
         .find(|topic| broker.metadata.topics.get(topic).is_some())

@@ -10,12 +10,12 @@ use broker_core::access::users::{User, UserType, name_of};
 use broker_core::metadata::users::UserChangeError;
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{AclInfo, UserInfo};
-use protocol::{HeaderView, RemotingCommand, frame, request_code, response_code};
+use protocol::{RemotingCommand, RemotingHeaderView, frame, request_code, response_code};
 use remoting::signature::{ACCESS_KEY, SignedRequest};
 use remoting::{ClientConfig, RemotingClient};
 
 use super::access;
-use super::handler::{ExtFieldAccess as _, HandlerResult, RequestError, body, ok, ok_json};
+use super::handler::{ExtFieldAccess as _, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::ha::{metadata_sync, peer};
 
 /// Size of one part of the response to slaves, in bytes. The last user may exceed it.
@@ -40,8 +40,8 @@ pub(super) async fn change(
     broker: Arc<BrokerState>,
     from: SocketAddr,
     request: RemotingCommand,
-    make: fn(&BrokerState, SocketAddr, &RemotingCommand) -> HandlerResult,
-) -> HandlerResult {
+    make: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
+) -> RequestHandlerResult {
     let role = broker.node.role.current();
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {
@@ -79,7 +79,7 @@ fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
     let Ok((kind, header, body)) = frame::split_frame(&bytes[4..]) else {
         return false;
     };
-    let Ok(header) = HeaderView::parse(kind, header) else {
+    let Ok(header) = RemotingHeaderView::parse(kind, header) else {
         return false;
     };
     let mut signed = SignedRequest::read(&header, body);
@@ -130,7 +130,7 @@ pub(super) fn create_user(
     broker: &BrokerState,
     from: SocketAddr,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let info = UserInfo {
         username: request.text("username")?.to_owned(),
         ..body(request)?
@@ -154,7 +154,7 @@ pub(super) fn update_user(
     broker: &BrokerState,
     from: SocketAddr,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let info: UserInfo = body(request)?;
     edit(broker, request.text("username")?, |user| {
         let new = user.updated(&info)?;
@@ -168,7 +168,7 @@ pub(super) fn delete_user(
     broker: &BrokerState,
     from: SocketAddr,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = request.text("username")?;
     broker.metadata.users.change(name, |old| {
         check_rank(broker, from, request, old)?;
@@ -182,7 +182,7 @@ pub(super) fn grant(
     broker: &BrokerState,
     _: SocketAddr,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let acl: AclInfo = body(request)?;
     let name = name_of(request.text("subject")?).map_err(wrong)?;
     edit(broker, name, |user| user.granted(&acl.policies))
@@ -193,7 +193,7 @@ pub(super) fn revoke(
     broker: &BrokerState,
     _: SocketAddr,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     let name = name_of(request.text("subject")?).map_err(wrong)?;
     let given = |name: &str| request.ext(name).filter(|text| !text.trim().is_empty());
     let (kind, resource) = (given("policyType"), given("resource"));
@@ -204,7 +204,7 @@ fn edit(
     broker: &BrokerState,
     name: &str,
     make: impl FnOnce(&User) -> Result<User, String>,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     broker.metadata.users.change(name, |old| {
         let old = old.ok_or_else(|| format!("the user {name} does not exist"))?;
         make(old).map(Some)
@@ -214,7 +214,10 @@ fn edit(
 
 /// AUTH_GET_USER (3004). The response to an unknown name has no body. Only super users see
 /// passwords.
-pub(super) fn get_user(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(super) fn get_user(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let name = request.text("username")?;
     match broker.metadata.users.find(name) {
         Some(account) => ok_json(&account.user.info(is_by_super_user(broker, request))),
@@ -223,7 +226,10 @@ pub(super) fn get_user(broker: &Arc<BrokerState>, request: &RemotingCommand) -> 
 }
 
 /// AUTH_LIST_USER (3005): users with this text in their name.
-pub(super) fn list_users(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(super) fn list_users(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let filter = request.text_or_blank("filter");
     let with_password = is_by_super_user(broker, request);
     let users = broker.metadata.users.all();
@@ -240,7 +246,10 @@ pub(super) fn list_users(broker: &Arc<BrokerState>, request: &RemotingCommand) -
 }
 
 /// AUTH_GET_ACL (3009). Without permissions the response has no body.
-pub(super) fn get_acl(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(super) fn get_acl(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let name = name_of(request.text("subject")?).map_err(wrong)?;
     let account = broker
         .metadata
@@ -251,7 +260,10 @@ pub(super) fn get_acl(broker: &Arc<BrokerState>, request: &RemotingCommand) -> H
 }
 
 /// AUTH_LIST_ACL (3010): permissions with these texts in subject and resource.
-pub(super) fn list_acls(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+pub(super) fn list_acls(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let subject = request.text_or_blank("subjectFilter");
     let resource = request.text_or_blank("resourceFilter");
     let users = broker.metadata.users.all();
@@ -273,7 +285,7 @@ pub(super) fn list_acls(broker: &Arc<BrokerState>, request: &RemotingCommand) ->
 pub(super) fn all_for_slaves(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> HandlerResult {
+) -> RequestHandlerResult {
     if !is_by_super_user(broker, request) {
         return Err(wrong("only super users see passwords".to_owned()));
     }

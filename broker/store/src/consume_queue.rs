@@ -19,8 +19,8 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;
-use crate::commit_log::record::{PeekedRecord, StoredRecord};
-use crate::commit_log::segment::{LogSegments, file_name, numbered_files};
+use crate::commit_log::record::{PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
 use crate::consume_queue::queue_table::{QueueOffsetRange, QueueOffsetRanges};
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
@@ -30,7 +30,7 @@ mod load;
 mod queue;
 mod unit;
 
-use files::{OpenFileCache, QueueFlushState};
+use files::{ConsumeQueueFlushState, OpenFileCache};
 pub use queue::ConsumeQueue;
 use queue::ConsumeQueueInner;
 pub(crate) use unit::CqUnit;
@@ -54,23 +54,23 @@ const PAGE: usize = 4096;
 /// single syncs (0.37 s for 10,000 files).
 const SYNCFS_THRESHOLD: usize = 64;
 
-enum QueueSlot {
+enum LazyConsumeQueue {
     /// The directory exists, but its files have not been read yet.
     Listed,
     Loaded(Arc<ConsumeQueue>),
 }
 
-type ConsumeQueueTable = HashMap<Box<str>, BTreeMap<i32, Arc<RwLock<QueueSlot>>>>;
+type ConsumeQueueTable = HashMap<Box<str>, BTreeMap<i32, Arc<RwLock<LazyConsumeQueue>>>>;
 
 /// Called when a queue's files have been read for the first time, before anything is appended.
-pub type QueueLoadListener = Box<dyn Fn(&ConsumeQueue) + Send + Sync>;
+pub type ConsumeQueueLoadListener = Box<dyn Fn(&ConsumeQueue) + Send + Sync>;
 
 /// All queues of a store.
 pub(crate) struct ConsumeQueueStore {
     root: PathBuf,
     file_size: u64,
     disk: Arc<dyn Disk>,
-    log: Arc<LogSegments>,
+    log: Arc<CommitLogSegments>,
     topics: RwLock<ConsumeQueueTable>,
     /// Number of light queues ([`crate::commit_log::lmq`]).
     light: AtomicUsize,
@@ -85,9 +85,9 @@ pub(crate) struct ConsumeQueueStore {
     /// The least content that queues must have which are not loaded yet.
     expected: Mutex<QueueOffsetRanges>,
     delay_levels_ms: Vec<i64>,
-    pub(crate) on_load: OnceLock<QueueLoadListener>,
+    pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
     /// Locked while files are written, cut or deleted.
-    files: Mutex<QueueFlushState>,
+    files: Mutex<ConsumeQueueFlushState>,
 }
 
 impl ConsumeQueueStore {
@@ -95,7 +95,7 @@ impl ConsumeQueueStore {
         root: PathBuf,
         configured_file_size: u64,
         disk: Arc<dyn Disk>,
-        log: Arc<LogSegments>,
+        log: Arc<CommitLogSegments>,
         descriptor_limit: usize,
         delay_levels_ms: Vec<i64>,
     ) -> Result<Self, StoreError> {
@@ -142,7 +142,7 @@ impl ConsumeQueueStore {
                         }
                     }
                 }
-                queues.insert(queue_id, Arc::new(RwLock::new(QueueSlot::Listed)));
+                queues.insert(queue_id, Arc::new(RwLock::new(LazyConsumeQueue::Listed)));
             }
             topics.insert(topic.into(), queues);
         }
@@ -173,7 +173,7 @@ impl ConsumeQueueStore {
             expected: Mutex::new(QueueOffsetRanges::new()),
             delay_levels_ms,
             on_load: OnceLock::new(),
-            files: Mutex::new(QueueFlushState::default()),
+            files: Mutex::new(ConsumeQueueFlushState::default()),
         })
     }
 
@@ -196,8 +196,8 @@ impl ConsumeQueueStore {
             .values()
             .flat_map(BTreeMap::values)
             .filter(|slot| match &*slot.read() {
-                QueueSlot::Listed => true,
-                QueueSlot::Loaded(queue) => !queue.inner.lock().files.is_empty(),
+                LazyConsumeQueue::Listed => true,
+                LazyConsumeQueue::Loaded(queue) => !queue.inner.lock().files.is_empty(),
             })
             .count()
     }
@@ -240,8 +240,8 @@ impl ConsumeQueueStore {
         drop(topics);
         match slot.as_ref().map(|slot| slot.read()).as_deref() {
             None => Some(0),
-            Some(QueueSlot::Loaded(queue)) => Some(queue.end_offset()),
-            Some(QueueSlot::Listed) => None,
+            Some(LazyConsumeQueue::Loaded(queue)) => Some(queue.end_offset()),
+            Some(LazyConsumeQueue::Listed) => None,
         }
     }
 
@@ -292,7 +292,7 @@ impl ConsumeQueueStore {
             queues
                 .entry(queue_id)
                 .or_insert_with(|| {
-                    Arc::new(RwLock::new(QueueSlot::Loaded(Arc::new(
+                    Arc::new(RwLock::new(LazyConsumeQueue::Loaded(Arc::new(
                         self.new_queue(topic, queue_id),
                     ))))
                 })
@@ -501,7 +501,7 @@ impl ConsumeQueueStore {
     pub(crate) fn set_topic_blocked(&self, topic: &str, refused: bool) {
         if let Some(queues) = self.topics.read().get(topic) {
             for slot in queues.values() {
-                if let QueueSlot::Loaded(queue) = &*slot.read() {
+                if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                     queue.mark(REFUSED, refused);
                 }
             }
@@ -540,7 +540,7 @@ impl ConsumeQueueStore {
             self.light.fetch_sub(1, Ordering::Relaxed);
         }
         for slot in queues.values() {
-            if let QueueSlot::Loaded(queue) = &*slot.read() {
+            if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                 let mut inner = queue.inner.lock();
                 queue.deleted.store(true, Ordering::Release);
                 let unwritten = (queue.max_offset() - inner.written).max(0) as usize;

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use crate::clock::SystemClock;
 use crate::commit_log::record;
-use crate::commit_log::record::{PeekedRecord, StoredRecord};
-use crate::commit_log::segment::{LogSegments, file_name};
+use crate::commit_log::record::{PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
 use crate::fs::disk::RealDisk;
-use crate::index::{IndexRequest, IndexService, IndexShutdownKind};
-use crate::recovery::checkpoint::CheckpointFiles;
+use crate::index::{IndexService, IndexShutdownKind, PendingIndexEntry};
+use crate::recovery::checkpoint::StoreCheckpointFiles;
 
 const SEGMENT: u64 = 4096;
 const QUEUE_FILE: u64 = 10 * UNIT as u64;
@@ -38,7 +38,7 @@ pub fn record(bytes: &[u8]) {
     assert!(record.size <= bytes.len());
     assert_eq!(
         record::peek(bytes),
-        PeekedRecord::Record { size: record.size }
+        PeekedCommitLogRecord::Record { size: record.size }
     );
     let whole = &bytes[..record.size];
     assert!(StoredRecord::parse(&whole[..record.size - 1], false).is_none());
@@ -56,15 +56,15 @@ pub fn record(bytes: &[u8]) {
 }
 
 /// Writes a log of 20 records, 100 bytes each, and returns their units.
-fn small_log(dir: &Path) -> (Arc<LogSegments>, Vec<CqUnit>) {
-    let log = LogSegments::open(dir.join("commitlog"), SEGMENT, Arc::new(RealDisk));
+fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
+    let log = CommitLogSegments::open(dir.join("commitlog"), SEGMENT, Arc::new(RealDisk));
     let log = Arc::new(log.unwrap_or_else(|e| panic!("{e}")));
     let segment = log.ensure(0).unwrap_or_else(|e| panic!("{e}"));
     let mut units = Vec::new();
     for offset in 0..20i64 {
         let mut bytes = Vec::new();
         let host = ([127, 0, 0, 1], 10911).into();
-        let fields = crate::store::encoder::RecordFields {
+        let fields = crate::store::encoder::CommitLogRecordFields {
             topic: "t",
             queue_id: 0,
             flag: 0,
@@ -187,7 +187,7 @@ pub fn index(bytes: &[u8]) {
         assert!(found.len() <= 64);
     }
     let last = service.last_phy().unwrap_or(0);
-    let requests = (0..50u64).map(|n| IndexRequest {
+    let requests = (0..50u64).map(|n| PendingIndexEntry {
         hash: 3,
         phy_offset: last.saturating_add(n),
         store_timestamp: 5_000,
@@ -220,7 +220,7 @@ pub fn checkpoint(bytes: &[u8]) {
     let written = fs::write(dir.path().join("checkpoint"), first)
         .and_then(|()| fs::write(dir.path().join("offsets"), second));
     written.unwrap_or_else(|e| panic!("{e}"));
-    let Ok((files, checkpoint, own)) = CheckpointFiles::open(dir.path()) else {
+    let Ok((files, checkpoint, own)) = StoreCheckpointFiles::open(dir.path()) else {
         return;
     };
     assert!(checkpoint.safe_timestamp() >= 0);
@@ -228,7 +228,7 @@ pub fn checkpoint(bytes: &[u8]) {
     offsets.checkpoint = checkpoint;
     let written = files.write(&offsets);
     written.unwrap_or_else(|e| panic!("{e}"));
-    let again = CheckpointFiles::open(dir.path());
+    let again = StoreCheckpointFiles::open(dir.path());
     let (_, read, own) = again.unwrap_or_else(|e| panic!("{e}"));
     assert_eq!((read, own), (checkpoint, Some(offsets)));
 }

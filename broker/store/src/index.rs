@@ -119,7 +119,7 @@ impl IndexLayout {
     }
 }
 
-struct HashSlotPage {
+struct IndexHashSlotPage {
     bytes: Box<[u8; PAGE]>,
     dirty: bool,
 }
@@ -129,7 +129,7 @@ struct IndexFile {
     file: File,
     shape: IndexLayout,
     header: IndexHeader,
-    pages: Vec<Option<HashSlotPage>>,
+    pages: Vec<Option<IndexHashSlotPage>>,
     /// Encoded entries that are not in the file yet. The first one has the number `written`.
     buffer: Vec<u8>,
     written: i32,
@@ -213,7 +213,7 @@ impl IndexFile {
         self.header.index_count as u32 >= self.shape.max_index
     }
 
-    fn page(&mut self, slot: u32) -> io::Result<&mut HashSlotPage> {
+    fn page(&mut self, slot: u32) -> io::Result<&mut IndexHashSlotPage> {
         let number = (slot / SLOTS_PER_PAGE) as usize;
         if self.pages.is_empty() {
             self.pages
@@ -228,7 +228,7 @@ impl IndexFile {
                 &mut bytes[..len],
                 HEADER + (number * PAGE) as u64,
             )?;
-            *place = Some(HashSlotPage {
+            *place = Some(IndexHashSlotPage {
                 bytes,
                 dirty: false,
             });
@@ -481,7 +481,7 @@ impl IndexFile {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct IndexRequest {
+pub(crate) struct PendingIndexEntry {
     pub(crate) hash: i32,
     pub(crate) phy_offset: u64,
     pub(crate) store_timestamp: i64,
@@ -547,7 +547,7 @@ pub(crate) struct IndexService {
     shape: IndexLayout,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
-    pending: Mutex<Vec<IndexRequest>>,
+    pending: Mutex<Vec<PendingIndexEntry>>,
     pending_len: AtomicUsize,
     files: Mutex<IndexFileSet>,
     last_phy: AtomicU64,
@@ -644,7 +644,7 @@ impl IndexService {
     }
 
     /// Queues new entries. Returns how many are waiting now.
-    pub(crate) fn submit(&self, batch: impl Iterator<Item = IndexRequest>) -> usize {
+    pub(crate) fn submit(&self, batch: impl Iterator<Item = PendingIndexEntry>) -> usize {
         let mut pending = self.pending.lock();
         pending.extend(batch);
         self.pending_len.store(pending.len(), Ordering::Relaxed);
@@ -677,7 +677,7 @@ impl IndexService {
         }
     }
 
-    fn put(&self, files: &mut IndexFileSet, request: &IndexRequest) -> Result<(), StoreError> {
+    fn put(&self, files: &mut IndexFileSet, request: &PendingIndexEntry) -> Result<(), StoreError> {
         if let Some(full) = files.active.as_mut().filter(|file| file.is_full()) {
             full.write(&*self.disk)
                 .map_err(|e| StoreError::io("write", &full.path, e))?;
@@ -927,7 +927,7 @@ mod tests {
     fn put(index: &IndexService, key: &str, phy_offset: u64, store_timestamp: i64) {
         let hash = index_hash(java_hash(0, "t#"), key);
         index.submit(
-            [IndexRequest {
+            [PendingIndexEntry {
                 hash,
                 phy_offset,
                 store_timestamp,

@@ -48,29 +48,34 @@ mod timer;
 pub mod fuzz;
 
 pub use clock::{Clock, SystemClock};
-pub use commit_log::frame::{EntryId, FRAME_HEADER, FrameAppendHook, RaftFrame};
+pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrame, RaftFrameAppendHook};
 pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, is_light_queue};
 pub use config::{FlushDiskType, RaftLogConfig, StoreConfig};
-pub use consume_queue::{ConsumeQueue, QueueLoadListener};
+pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
 pub use error::{NotWritableReason, PutError, StoreError};
 pub use fs::disk::{Disk, DiskUsage, RealDisk};
 pub use fs::platform::memory_bytes;
-pub use fs::slot_file::{SlotFile, replace_file};
-pub use log_files::{LogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, truncate_log};
-pub use put::{AppendPriority, AppendResult, AppendedRecord, MessageArrival, PutMessage, TagsCode};
+pub use fs::slot_file::{DoubleBufferedFile, replace_file};
+pub use log_files::{
+    CommitLogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, truncate_log,
+};
+pub use put::{
+    AppendResult, AppendedRecord, DiskReservePriority, MessageArrival, PutMessage, TagsCode,
+};
 pub use recovery::checkpoint::{boot_id, is_same_boot};
-pub use store::compaction::{CompactionScan, NewestRecord};
+pub use store::compaction::{CompactionScan, NewestRecordOfKey};
 pub use store::get::{
     GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter,
     PropertyFilter,
 };
 pub use store::{
-    ArrivalListener, BoundaryType, ConfirmMode, DeletionGuard, LastShutdown, MessageStore,
-    QueryMessageResult, StoreStats, WatermarkListener, Watermarks, error_chain,
+    BoundaryType, CommitLogDeletionPredicate, CommitLogWatermarks, ConfirmOffsetMode, LastShutdown,
+    MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats, WatermarkListener,
+    error_chain,
 };
 pub use sync::waiters::WatermarkWaiters;
 pub use timer::{
     TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
-    TimerCheckpoint, TimerHandOver, TimerIndex, TimerProgress, TimerProgressFiles, TimerRecordKind,
-    TimerUnit, UpstreamTimerFiles, synced_timer_progress, timer_dir,
+    TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress, TimerProgressFiles,
+    TimerRecordKind, UpstreamTimerFiles, synced_timer_progress, timer_dir,
 };

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::commit_log::frame::{
-    COMPACTED_FILE, EntryId, FRAME_HEADER, RaftFrame, write_compacted_mark,
+    COMPACTED_FILE, FRAME_HEADER, RaftEntryId, RaftFrame, write_compacted_mark,
 };
 use crate::commit_log::record;
 use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
-use crate::commit_log::segment::{LogSegments, common_size, file_name, numbered_files};
+use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numbered_files};
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
-use crate::recovery::checkpoint::{OffsetsReadResult, RecoveryOffsets};
+use crate::recovery::checkpoint::{RecoveryOffsets, RecoveryOffsetsReadResult};
 use crate::recovery::flush_mark::FlushMarkState;
 
 const READ_ATTEMPTS: usize = 20;
@@ -44,7 +44,7 @@ pub struct ReadOnlyCommitLog {
 
 /// The part of a log that can be copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogExtent {
+pub struct CommitLogExtent {
     /// Size of each file, or 0 if there is none yet.
     pub segment_size: u64,
     /// From the first file on, without gaps, up to the position that is synced to disk and, in a
@@ -115,7 +115,7 @@ impl ReadOnlyCommitLog {
     /// # Errors
     ///
     /// If the files of the log cannot be listed or read.
-    pub fn extent(&self, committed: u64) -> Result<LogExtent, StoreError> {
+    pub fn extent(&self, committed: u64) -> Result<CommitLogExtent, StoreError> {
         let mut files = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
@@ -127,7 +127,7 @@ impl ReadOnlyCommitLog {
             }
         }
         let Some(segment_size) = common_size(&files) else {
-            return Ok(LogExtent::default());
+            return Ok(CommitLogExtent::default());
         };
         let bases: Vec<u64> = files
             .iter()
@@ -135,13 +135,13 @@ impl ReadOnlyCommitLog {
             .filter(|base| base % segment_size == 0)
             .collect();
         let Some(&last) = bases.last() else {
-            return Ok(LogExtent::default());
+            return Ok(CommitLogExtent::default());
         };
         let follow = |pair: &&[u64]| pair[0] + segment_size == pair[1];
         let run = bases.windows(2).rev().take_while(follow).last();
         let start = run.map_or(last, |pair| pair[0]);
         let synced = self.synced(committed)?.clamp(start, last + segment_size);
-        Ok(LogExtent {
+        Ok(CommitLogExtent {
             segment_size,
             range: start..synced,
         })
@@ -153,7 +153,7 @@ impl ReadOnlyCommitLog {
         for _ in 0..READ_ATTEMPTS {
             let noted = FlushMarkState::read(&self.root)?.map(|noted| noted.flushed);
             match RecoveryOffsets::read(&self.root)? {
-                OffsetsReadResult::Valid(own) => {
+                RecoveryOffsetsReadResult::Valid(own) => {
                     let synced = noted.unwrap_or(own.synced);
                     return Ok(if self.of_group {
                         synced.min(own.dispatched.max(committed))
@@ -161,7 +161,7 @@ impl ReadOnlyCommitLog {
                         synced
                     });
                 }
-                OffsetsReadResult::Nothing if noted.is_some() => {
+                RecoveryOffsetsReadResult::Nothing if noted.is_some() => {
                     let synced = noted.unwrap_or(0);
                     return Ok(if self.of_group {
                         synced.min(committed)
@@ -169,7 +169,7 @@ impl ReadOnlyCommitLog {
                         synced
                     });
                 }
-                OffsetsReadResult::Nothing | OffsetsReadResult::Outdated => {
+                RecoveryOffsetsReadResult::Nothing | RecoveryOffsetsReadResult::Outdated => {
                     std::thread::sleep(READ_RETRY_DELAY)
                 }
             }
@@ -227,7 +227,7 @@ pub fn truncate_log(
     end: u64,
     until_ms: Option<i64>,
 ) -> Result<u64, StoreError> {
-    let log = LogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
+    let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
     // Damage below this position does not end the log.
     log.set_known_min_end(end);
     let is_before = |base| -> Result<bool, StoreError> {
@@ -284,7 +284,7 @@ pub fn init_dledger_group(
     known: u64,
 ) -> Result<u64, StoreError> {
     let disk = RealDisk;
-    let log = LogSegments::open(dir.to_owned(), segment_size, Arc::new(disk))?;
+    let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(disk))?;
     let mut head = [0; FRAME_HEADER + STORE_TIMESTAMP_HEAD];
     let (mut position, mut last) = (log.min(), None::<RaftFrame>);
     let mut kept = None::<RaftFrame>;
@@ -333,7 +333,7 @@ pub fn init_dledger_group(
                 .map_err(|e| StoreError::io("write", &segment.path, e))?;
         }
         if last.is_none() && frame.index > 1 {
-            let before = EntryId {
+            let before = RaftEntryId {
                 index: frame.index - 1,
                 term: RESTORED_TERM,
             };

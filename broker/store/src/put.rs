@@ -19,7 +19,7 @@ pub enum TagsCode {
 
 /// How much of the *reserve* an append may use: the disk space above `diskSpaceWarningLevelRatio`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendPriority {
+pub enum DiskReservePriority {
     /// None of it: new messages.
     Producer,
     /// Half of it: what follows from accepted messages, such as retries, dead letters, commits and

@@ -16,16 +16,16 @@ mod start;
 
 use std::sync::Arc;
 
-use self::start::{RecoveryInputs, RecoveryStart};
+use self::start::{QueueRecoveryStartPoint, StoreRecoveryInputs};
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrame, frame_at};
 use crate::commit_log::record::StoredRecord;
 use crate::commit_log::scan::{is_valid_scan_start, scan};
-use crate::commit_log::segment::LogSegments;
+use crate::commit_log::segment::CommitLogSegments;
 use crate::commit_log::{frame, lmq, record};
 use crate::config::StoreConfig;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, queue_table};
 use crate::error::StoreError;
-use crate::index::{IndexRequest, IndexService};
+use crate::index::{IndexService, PendingIndexEntry};
 use crate::put::MessageArrival;
 use crate::recovery::checkpoint::{RecoveryOffsets, StoreCheckpoint, is_same_boot};
 
@@ -37,7 +37,7 @@ const REBUILD_BATCH: usize = 1 << 20;
 pub(crate) const QUEUE_TABLE: &str = "queues";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RecoveryResult {
+pub(crate) struct StoreRecoveryResult {
     pub(crate) end: u64,
     /// Queues and index are complete below this position. It equals `end`, except in a Raft log,
     /// where only entries that are known to be committed count.
@@ -59,7 +59,7 @@ pub(crate) struct RecoveryResult {
 /// is the highest position that was on disk for certain. It follows from `flushed`, from our own
 /// offsets, from the checkpoint and from the limit of unflushed bytes.
 fn known_min_end(
-    log: &LogSegments,
+    log: &CommitLogSegments,
     config: &StoreConfig,
     checkpoint: &StoreCheckpoint,
     own: Option<&RecoveryOffsets>,
@@ -170,7 +170,7 @@ pub(crate) fn unit(arrival: &MessageArrival) -> CqUnit {
 /// Upstream's rule after an unclean stop: start at the newest file whose first record is not newer
 /// than the checkpoint's safe timestamp. Unlike upstream, this requires a complete record, because
 /// a partly written one can have any timestamp.
-fn start_by_time(log: &LogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
+fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
     let safe = checkpoint.safe_timestamp();
     for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
@@ -190,7 +190,7 @@ fn start_by_time(log: &LogSegments, checkpoint: &StoreCheckpoint) -> Result<u64,
 }
 
 /// Whether our own offsets are valid. The last record that they name must exist completely.
-fn offsets_are_valid(log: &LogSegments, own: &RecoveryOffsets) -> Result<bool, StoreError> {
+fn offsets_are_valid(log: &CommitLogSegments, own: &RecoveryOffsets) -> Result<bool, StoreError> {
     if own.dispatched < log.min() || own.dispatched > log.last_end() {
         return Ok(false);
     }
@@ -202,7 +202,7 @@ fn offsets_are_valid(log: &LogSegments, own: &RecoveryOffsets) -> Result<bool, S
 
 /// Position of the first record in a segment. In a Raft log, this skips frame headers and frames
 /// without records.
-fn first_record(log: &LogSegments, base: u64) -> Result<Option<u64>, StoreError> {
+fn first_record(log: &CommitLogSegments, base: u64) -> Result<Option<u64>, StoreError> {
     let mut position = base;
     loop {
         match frame_at(log, position)? {
@@ -217,19 +217,19 @@ fn first_record(log: &LogSegments, base: u64) -> Result<Option<u64>, StoreError>
 
 /// `flushed` is a position up to which the log was synced for certain.
 pub(crate) fn recover(
-    log: &Arc<LogSegments>,
+    log: &Arc<CommitLogSegments>,
     queues: &ConsumeQueueStore,
     index: Option<&IndexService>,
     config: &StoreConfig,
     (clean, flushed): (bool, u64),
     checkpoint: &StoreCheckpoint,
     own: Option<RecoveryOffsets>,
-) -> Result<RecoveryResult, StoreError> {
+) -> Result<StoreRecoveryResult, StoreError> {
     if log.last_end() == 0 {
         let end = log.min();
         queues.clear()?;
         queues.set_log_end(end);
-        return Ok(RecoveryResult {
+        return Ok(StoreRecoveryResult {
             end,
             confirm: end,
             last_phy: None,
@@ -256,13 +256,13 @@ pub(crate) fn recover(
         );
     }
     let queue_start = match known.for_queues() {
-        RecoveryStart::At(position) => position,
-        RecoveryStart::NewestInQueues => queues.max_phy_offset()?,
-        RecoveryStart::ByCheckpoint => start_by_time(log, checkpoint)?,
+        QueueRecoveryStartPoint::At(position) => position,
+        QueueRecoveryStartPoint::NewestInQueues => queues.max_phy_offset()?,
+        QueueRecoveryStartPoint::ByCheckpoint => start_by_time(log, checkpoint)?,
     };
     let expected = match own {
         Some(_) => queue_table::read(&config.root.join(QUEUE_TABLE)),
-        None => queue_table::QueueTableSnapshot::default(),
+        None => queue_table::ConsumeQueueTableSnapshot::default(),
     };
     if let Some(index) = index
         && index.lost_files(&expected.index_files, min)
@@ -363,7 +363,7 @@ pub(crate) fn recover(
         Some(own) if clean => own.dispatched,
         _ => own.as_ref().map_or(0, |own| own.synced),
     };
-    Ok(RecoveryResult {
+    Ok(StoreRecoveryResult {
         end,
         confirm,
         last_phy: last.map(|l| l.0),
@@ -377,17 +377,17 @@ pub(crate) fn recover(
 
 /// Checks the saved offsets against the log.
 fn gather_inputs(
-    log: &LogSegments,
+    log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     clean: bool,
     own: Option<RecoveryOffsets>,
-) -> Result<RecoveryInputs, StoreError> {
-    let mut known = RecoveryInputs {
+) -> Result<StoreRecoveryInputs, StoreError> {
+    let mut known = StoreRecoveryInputs {
         min: log.min(),
         last_end: log.last_end(),
         clean,
         queues: queues.count() as u64,
-        ..RecoveryInputs::default()
+        ..StoreRecoveryInputs::default()
     };
     match own {
         Some(own) if offsets_are_valid(log, &own)? => {
@@ -409,7 +409,7 @@ fn dispatch_to_index(
     let prefix = record::java_hash(record::java_hash(0, record.topic), "#");
     index_hashes(record, prefix, &mut hashes);
     let store_timestamp = record.store_timestamp;
-    let requests = hashes.iter().map(|&hash| IndexRequest {
+    let requests = hashes.iter().map(|&hash| PendingIndexEntry {
         hash,
         phy_offset: position,
         store_timestamp,
@@ -450,8 +450,8 @@ pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), Sto
     }
 }
 
-pub(crate) fn requests(arrival: &MessageArrival) -> impl Iterator<Item = IndexRequest> + '_ {
-    arrival.key_hashes.iter().map(|hash| IndexRequest {
+pub(crate) fn requests(arrival: &MessageArrival) -> impl Iterator<Item = PendingIndexEntry> + '_ {
+    arrival.key_hashes.iter().map(|hash| PendingIndexEntry {
         hash: *hash,
         phy_offset: arrival.phy_offset,
         store_timestamp: arrival.store_timestamp,

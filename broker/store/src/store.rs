@@ -1,13 +1,13 @@
 //! The store combines the log, its queues and the index.
 //!
 //! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory
-//! [`LogRing`], under a short lock. [`MessageStore::drive`] writes the ring's new content to the
-//! log, for all threads at once; if another thread is already writing, it returns immediately.
-//! After writing, the messages are added to queues and index, and only then are the listeners
-//! called. So a producer that has its response can also find its message.
+//! [`CommitLogTailRing`], under a short lock. [`MessageStore::drive`] writes the ring's new content
+//! to the log, for all threads at once; if another thread is already writing, it returns
+//! immediately. After writing, the messages are added to queues and index, and only then are the
+//! listeners called. So a producer that has its response can also find its message.
 //!
-//! Background threads sync the files and delete old ones. [`Watermarks`] explains how far each step
-//! has come.
+//! Background threads sync the files and delete old ones. [`CommitLogWatermarks`] explains how far
+//! each step has come.
 
 pub(crate) mod cold_read;
 pub(crate) mod compaction;
@@ -41,31 +41,31 @@ use smallvec::SmallVec;
 use self::open::RecoveredStore;
 use crate::clock::{Clock, ClockStepDetector};
 use crate::commit_log::frame::{
-    EntryId, FRAME_HEADER, FrameAppendHook, FrameTable, RaftFrame, begins_frame,
+    FRAME_HEADER, RaftEntryId, RaftFrame, RaftFrameAppendHook, RaftFrameIndex, begins_frame,
 };
 use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
-use crate::commit_log::ring::{CHUNK, LogRing, RingTail};
-use crate::commit_log::segment::LogSegments;
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::ring::{CHUNK, CommitLogRingWriter, CommitLogTailRing};
+use crate::commit_log::segment::CommitLogSegments;
 use crate::config::{FlushDiskType, StoreConfig};
 use crate::consume_queue::lmq_dispatch::LmqDispatch;
 use crate::consume_queue::{
-    ConsumeQueue, ConsumeQueueStore, QueueLoadListener, REFUSED, WATCHED, queue_table,
+    ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, REFUSED, WATCHED, queue_table,
 };
 use crate::error::{NotWritableReason, PutError, StoreError};
 use crate::fs::disk::{Disk, RealDisk};
 use crate::index::IndexService;
 use crate::put::{
-    AppendPriority, AppendResult, AppendedRecord, MessageArrival, PutMessage, TagsCode,
+    AppendResult, AppendedRecord, DiskReservePriority, MessageArrival, PutMessage, TagsCode,
 };
-use crate::recovery::checkpoint::{CheckpointFiles, RecoveryOffsets, boot_id, is_same_boot};
+use crate::recovery::checkpoint::{RecoveryOffsets, StoreCheckpointFiles, boot_id, is_same_boot};
 use crate::recovery::flush_mark::FlushMarkFile;
 use crate::recovery::{self, QUEUE_TABLE};
 use crate::store::cold_read::ColdReaderPool;
-use crate::store::compaction::WatchedQueue;
-use crate::store::dynamic_config::DynamicConfig;
-use crate::store::encoder::{EncodedRecord, RecordFields};
+use crate::store::compaction::CompactionWatchedQueue;
+use crate::store::dynamic_config::DynamicStoreConfig;
+use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 use crate::sync::combining_lock::CombiningLock;
 use crate::sync::signal::{WakeRequest, WakeSignal};
 
@@ -97,7 +97,7 @@ const MAX_SLICES: usize = 64;
 
 /// When written records become visible to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfirmMode {
+pub enum ConfirmOffsetMode {
     /// As soon as they are written. For brokers without a dledger group.
     Written,
     /// When `advance_confirm` is called. For dledger groups.
@@ -107,7 +107,7 @@ pub enum ConfirmMode {
 /// How far the log has come, as positions in the log. Always `appended >= written >= flushed` and
 /// `written >= confirm`. With ASYNC_FLUSH, `confirm` can be greater than `flushed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Watermarks {
+pub struct CommitLogWatermarks {
     /// Records below this position have offsets and are in memory.
     pub appended: u64,
     /// Records below this position are written to the files, at least in the page cache.
@@ -201,8 +201,8 @@ pub(crate) struct StoreCounters {
 }
 
 /// State that is protected by the append lock.
-pub(crate) struct AppendState {
-    tail: RingTail,
+pub(crate) struct CommitLogAppendState {
+    tail: CommitLogRingWriter,
     segment_end: u64,
     pending: Vec<MessageArrival>,
     last_timestamp: i64,
@@ -213,15 +213,15 @@ pub(crate) struct AppendState {
 }
 
 /// State of the thread that is currently writing ([`MessageStore::drive`]).
-struct WriterState {
+struct CommitLogWriterState {
     batch: Vec<MessageArrival>,
-    /// Records that are written but not visible yet (`ConfirmMode::External`).
+    /// Records that are written but not visible yet (`ConfirmOffsetMode::External`).
     unconfirmed: VecDeque<MessageArrival>,
     last_phy: u64,
 }
 
 #[derive(Default)]
-struct BackgroundSignals {
+struct StoreThreadSignals {
     write: WakeSignal,
     flush: WakeSignal,
     dispatch: WakeSignal,
@@ -231,11 +231,11 @@ struct BackgroundSignals {
 }
 
 /// Called with the current positions when a watermark advances.
-pub type WatermarkListener = Box<dyn Fn(Watermarks) + Send + Sync>;
+pub type WatermarkListener = Box<dyn Fn(CommitLogWatermarks) + Send + Sync>;
 /// Called with the records that have just become visible to consumers.
-pub type ArrivalListener = Box<dyn Fn(&[MessageArrival]) + Send + Sync>;
+pub type MessageArrivalListener = Box<dyn Fn(&[MessageArrival]) + Send + Sync>;
 /// Returns whether a part of the log may be deleted. Called by the thread that deletes files.
-pub type DeletionGuard = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
+pub type CommitLogDeletionPredicate = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
 
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
 struct StoreDirLock(#[expect(dead_code, reason = "the open file keeps the lock")] File);
@@ -243,21 +243,21 @@ struct StoreDirLock(#[expect(dead_code, reason = "the open file keeps the lock")
 /// The commit log with its consume queues and index; upstream's `DefaultMessageStore`.
 pub struct MessageStore {
     pub(crate) config: StoreConfig,
-    pub(crate) live: DynamicConfig,
+    pub(crate) live: DynamicStoreConfig,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) log: Arc<LogSegments>,
+    pub(crate) log: Arc<CommitLogSegments>,
     /// Only in a Raft log.
-    pub(crate) frames: Option<FrameTable>,
+    pub(crate) frames: Option<RaftFrameIndex>,
     /// Only in a Raft log: notifies the Raft implementation of entries that `append` creates.
-    frame_stamp: OnceLock<Arc<dyn FrameAppendHook>>,
+    frame_stamp: OnceLock<Arc<dyn RaftFrameAppendHook>>,
     pub(crate) queues: ConsumeQueueStore,
     pub(crate) index: Option<IndexService>,
-    pub(crate) ring: LogRing,
-    pub(crate) append: Mutex<AppendState>,
+    pub(crate) ring: CommitLogTailRing,
+    pub(crate) append: Mutex<CommitLogAppendState>,
     /// Locked after `append`.
-    pub(crate) watched: Mutex<Option<WatchedQueue>>,
-    writer: CombiningLock<WriterState>,
+    pub(crate) watched: Mutex<Option<CompactionWatchedQueue>>,
+    writer: CombiningLock<CommitLogWriterState>,
     appended: AtomicU64,
     written: AtomicU64,
     flushed: AtomicU64,
@@ -286,9 +286,9 @@ pub struct MessageStore {
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
     /// data below it must be written again before it is synced ([`crate::recovery::flush_mark`]).
     inherited: AtomicU64,
-    arrival_listeners: RwLock<Vec<ArrivalListener>>,
+    arrival_listeners: RwLock<Vec<MessageArrivalListener>>,
     watermark_listeners: RwLock<Vec<WatermarkListener>>,
-    pub(crate) deletion_guard: OnceLock<DeletionGuard>,
+    pub(crate) deletion_guard: OnceLock<CommitLogDeletionPredicate>,
     poison: Mutex<Option<String>>,
     poisoned: AtomicBool,
     /// Set if the disk is fuller than the limit, or if a write found no space. In the second case
@@ -314,14 +314,14 @@ pub struct MessageStore {
     last_stop: LastShutdown,
     /// How many times visible records were cut off.
     cuts: AtomicU64,
-    checkpoint: Mutex<CheckpointState>,
-    signals: Arc<BackgroundSignals>,
+    checkpoint: Mutex<StoreCheckpointState>,
+    signals: Arc<StoreThreadSignals>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     root_lock: Mutex<Option<StoreDirLock>>,
 }
 
-struct CheckpointState {
-    files: CheckpointFiles,
+struct StoreCheckpointState {
+    files: StoreCheckpointFiles,
     offsets: RecoveryOffsets,
     last_sync: Instant,
     synced_dispatch: u64,
@@ -369,7 +369,7 @@ impl MessageStore {
         let ring_bytes = config
             .tail_ring_bytes
             .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
-        let (ring, tail) = LogRing::new(ring_bytes, end);
+        let (ring, tail) = CommitLogTailRing::new(ring_bytes, end);
         let segment_end = end - end % log.size() + log.size();
         let last_timestamp = recovered.last_store_timestamp.unwrap_or(0);
         let now = clock.now_ms();
@@ -383,9 +383,9 @@ impl MessageStore {
             queues: 0,
             index_last_phy: u64::MAX,
         };
-        let signals = Arc::new(BackgroundSignals::default());
+        let signals = Arc::new(StoreThreadSignals::default());
         let store = Arc::new(MessageStore {
-            append: Mutex::new(AppendState {
+            append: Mutex::new(CommitLogAppendState {
                 tail,
                 segment_end,
                 pending: Vec::new(),
@@ -394,7 +394,7 @@ impl MessageStore {
                 frame: Vec::new(),
             }),
             watched: Mutex::default(),
-            writer: CombiningLock::new(WriterState {
+            writer: CombiningLock::new(CommitLogWriterState {
                 batch: Vec::new(),
                 unconfirmed: VecDeque::new(),
                 last_phy: recovered.last_phy.unwrap_or(u64::MAX),
@@ -442,7 +442,7 @@ impl MessageStore {
             recovered_records: recovered.records,
             last_stop,
             cuts: AtomicU64::new(0),
-            checkpoint: Mutex::new(CheckpointState {
+            checkpoint: Mutex::new(StoreCheckpointState {
                 files,
                 offsets,
                 last_sync: Instant::now(),
@@ -451,7 +451,7 @@ impl MessageStore {
             signals: signals.clone(),
             threads: Mutex::new(Vec::new()),
             root_lock: Mutex::new(Some(root_lock)),
-            live: DynamicConfig::new(&config),
+            live: DynamicStoreConfig::new(&config),
             config,
             clock,
             disk,
@@ -511,7 +511,7 @@ impl MessageStore {
     fn thread(
         self: &Arc<Self>,
         name: &str,
-        signal: fn(&BackgroundSignals) -> &WakeSignal,
+        signal: fn(&StoreThreadSignals) -> &WakeSignal,
         interval: Duration,
         round: fn(&MessageStore),
     ) -> Result<(), StoreError> {
@@ -576,7 +576,7 @@ impl MessageStore {
 
     /// Sets the listener that is called when a queue's files are read for the first time. Only the
     /// first call has an effect.
-    pub fn on_queue_loaded(&self, listener: QueueLoadListener) {
+    pub fn on_queue_loaded(&self, listener: ConsumeQueueLoadListener) {
         let _ = self.queues.on_load.set(listener);
     }
 
@@ -621,14 +621,14 @@ impl MessageStore {
     }
 
     /// A snapshot of the log's positions that preserves their order.
-    pub fn watermarks(&self) -> Watermarks {
+    pub fn watermarks(&self) -> CommitLogWatermarks {
         // Read the lowest position first. The positions only rise, so the result has the documented
         // order.
         let confirm = self.confirm_offset();
         let flushed = self.flushed();
         let written = self.written();
         let appended = self.appended();
-        Watermarks {
+        CommitLogWatermarks {
             appended,
             written,
             flushed,
@@ -637,15 +637,15 @@ impl MessageStore {
         }
     }
 
-    /// Checks the order of [`Watermarks`] in debug builds. The log must not be cut during the call,
-    /// because that moves the positions back.
+    /// Checks the order of [`CommitLogWatermarks`] in debug builds. The log must not be cut during
+    /// the call, because that moves the positions back.
     fn debug_check(&self) {
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
     }
 
-    /// Panics if the order of [`Watermarks`] is wrong.
+    /// Panics if the order of [`CommitLogWatermarks`] is wrong.
     pub fn check_invariants(&self) {
         let w = self.watermarks();
         assert!(w.appended >= w.written, "{w:?}");
@@ -654,11 +654,11 @@ impl MessageStore {
     }
 
     /// Chooses what advances the confirm offset from its current position.
-    pub fn set_confirm(&self, confirm: ConfirmMode) {
+    pub fn set_confirm(&self, confirm: ConfirmOffsetMode) {
         self.confirm_limit
             .store(self.confirm_offset(), Ordering::Release);
         self.external_confirm
-            .store(confirm == ConfirmMode::External, Ordering::Release);
+            .store(confirm == ConfirmOffsetMode::External, Ordering::Release);
     }
 
     /// Makes records that end at or below `offset` visible as soon as they are written. A lower
@@ -676,13 +676,13 @@ impl MessageStore {
 
     /// Adds a listener that is called with each batch of records that became visible, before the
     /// watermark listeners.
-    pub fn on_arrival(&self, listener: ArrivalListener) {
+    pub fn on_arrival(&self, listener: MessageArrivalListener) {
         self.arrival_listeners.write().push(listener);
     }
 
     /// Sets the function that is asked before a file of the log is deleted. It can only be set
     /// once. A file that must be kept stays even if the disk is full.
-    pub fn set_deletion_guard(&self, guard: DeletionGuard) {
+    pub fn set_deletion_guard(&self, guard: CommitLogDeletionPredicate) {
         let _ = self.deletion_guard.set(guard);
     }
 

@@ -19,13 +19,13 @@ pub(crate) const CHUNK: usize = 1 << 20;
 
 /// A buffer that threads can read and write at the same time. Its owner must ensure that they never
 /// use the same bytes.
-pub(crate) struct SharedBytes(Box<[UnsafeCell<u8>]>);
+pub(crate) struct UnsafeSharedBuffer(Box<[UnsafeCell<u8>]>);
 
 // SAFETY: the type only returns a raw pointer. Whoever uses the pointer must ensure that no byte is
 // read and written at the same time.
-unsafe impl Sync for SharedBytes {}
+unsafe impl Sync for UnsafeSharedBuffer {}
 
-impl SharedBytes {
+impl UnsafeSharedBuffer {
     pub(crate) fn zeroed(len: usize) -> Self {
         let zeroed = Box::into_raw(vec![0u8; len].into_boxed_slice());
         // SAFETY: `UnsafeCell<u8>` has the same layout as `u8`, and the box was converted to a raw

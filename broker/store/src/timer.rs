@@ -89,7 +89,7 @@ impl TimerRecordKind {
 
 /// An entry of the index for a record of the timer topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct TimerUnit {
+pub struct TimerIndexEntry {
     /// `TIMER_OUT_MS`.
     pub due_ms: i64,
     /// Byte position of the record in the commit log.
@@ -102,7 +102,7 @@ pub struct TimerUnit {
     pub kind: TimerRecordKind,
 }
 
-impl TimerUnit {
+impl TimerIndexEntry {
     fn encode(&self) -> [u8; UNIT] {
         let mut bytes = [0; UNIT];
         bytes[..8].copy_from_slice(&self.due_ms.to_be_bytes());
@@ -165,17 +165,17 @@ fn bucket_of(due_ms: i64) -> i64 {
 
 /// A unit in memory, without its time. One million units need 16 MB.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct CompactTimerUnit {
+struct CompactTimerIndexEntry {
     /// The kind is in the two highest bits, the position in the log in the others.
     place: u64,
     size: u32,
     topic_hash: i32,
 }
 
-impl CompactTimerUnit {
+impl CompactTimerIndexEntry {
     const KIND_SHIFT: u32 = 62;
 
-    fn new(unit: &TimerUnit) -> Self {
+    fn new(unit: &TimerIndexEntry) -> Self {
         let kind = u64::from(unit.kind.number()) << Self::KIND_SHIFT;
         Self {
             place: kind | unit.phy_offset & ((1 << Self::KIND_SHIFT) - 1),
@@ -184,8 +184,8 @@ impl CompactTimerUnit {
         }
     }
 
-    fn unit(self, due_ms: i64) -> TimerUnit {
-        TimerUnit {
+    fn unit(self, due_ms: i64) -> TimerIndexEntry {
+        TimerIndexEntry {
             due_ms,
             phy_offset: self.place & ((1 << Self::KIND_SHIFT) - 1),
             size: self.size,
@@ -222,7 +222,7 @@ pub struct TimerIndex {
     /// The files by the begin of their period.
     spans: BTreeMap<i64, TimerBucket>,
     /// The units of the current period by time.
-    near: BTreeMap<i64, Vec<CompactTimerUnit>>,
+    near: BTreeMap<i64, Vec<CompactTimerIndexEntry>>,
     /// Files of periods that begin before this time are in `near`.
     near_until: i64,
     /// Messages that are due before this time were delivered before the index was opened.
@@ -283,7 +283,12 @@ impl TimerIndex {
         self.dir.join(file_name(begin.unsigned_abs()))
     }
 
-    fn read(&self, begin: i64, units: u64, mut each: impl FnMut(TimerUnit)) -> io::Result<()> {
+    fn read(
+        &self,
+        begin: i64,
+        units: u64,
+        mut each: impl FnMut(TimerIndexEntry),
+    ) -> io::Result<()> {
         let path = self.path(begin);
         let file = match File::open(&path) {
             Ok(file) => file,
@@ -299,7 +304,7 @@ impl TimerIndex {
                 break;
             }
             for bytes in buffer[..read].chunks_exact(UNIT) {
-                match TimerUnit::decode(bytes) {
+                match TimerIndexEntry::decode(bytes) {
                     Some(unit) => each(unit),
                     None => damaged += 1,
                 }
@@ -318,8 +323,8 @@ impl TimerIndex {
     /// # Errors
     ///
     /// If an index file cannot be opened or written.
-    pub fn add(&mut self, units: &[TimerUnit]) -> io::Result<()> {
-        let mut by_span: BTreeMap<i64, Vec<&TimerUnit>> = BTreeMap::new();
+    pub fn add(&mut self, units: &[TimerIndexEntry]) -> io::Result<()> {
+        let mut by_span: BTreeMap<i64, Vec<&TimerIndexEntry>> = BTreeMap::new();
         for unit in units {
             by_span
                 .entry(bucket_of(unit.due_ms))
@@ -342,7 +347,7 @@ impl TimerIndex {
                 span.count(unit.topic_hash, unit.kind.pending_delta());
                 if begin < self.near_until {
                     let slot = self.near.entry(unit.due_ms).or_default();
-                    slot.push(CompactTimerUnit::new(unit));
+                    slot.push(CompactTimerIndexEntry::new(unit));
                 }
             }
         }
@@ -389,7 +394,7 @@ impl TimerIndex {
     /// # Errors
     ///
     /// If an index file cannot be read.
-    pub fn take_due(&mut self, until: i64) -> io::Result<Option<(i64, Vec<TimerUnit>)>> {
+    pub fn take_due(&mut self, until: i64) -> io::Result<Option<(i64, Vec<TimerIndexEntry>)>> {
         loop {
             if let Some(slot) = self.near.first_entry() {
                 if *slot.key() > until {
@@ -419,12 +424,12 @@ impl TimerIndex {
         if begin > until {
             return Ok(false);
         }
-        let mut near: BTreeMap<i64, Vec<CompactTimerUnit>> = BTreeMap::new();
+        let mut near: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
         self.read(begin, span.units, |unit| {
             if unit.due_ms >= self.from_ms {
                 near.entry(unit.due_ms)
                     .or_default()
-                    .push(CompactTimerUnit::new(&unit));
+                    .push(CompactTimerIndexEntry::new(&unit));
             }
         })?;
         for (due, units) in near {
@@ -503,7 +508,7 @@ impl TimerIndex {
     pub fn for_each(
         &self,
         from_ms: i64,
-        mut each: impl FnMut(TimerUnit) -> io::Result<()>,
+        mut each: impl FnMut(TimerIndexEntry) -> io::Result<()>,
     ) -> io::Result<()> {
         for (begin, span) in self.spans.range(bucket_of(from_ms)..) {
             let mut units = Vec::with_capacity(span.units as usize);
@@ -523,7 +528,7 @@ impl TimerIndex {
     /// # Errors
     ///
     /// If an index file cannot be read.
-    pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerUnit>> {
+    pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerIndexEntry>> {
         let mut found = Vec::new();
         for (begin, span) in self.spans.range(bucket_of(from_ms)..) {
             self.read(*begin, span.units, |unit| {
@@ -537,12 +542,12 @@ impl TimerIndex {
 }
 
 /// Sorts the units by time and position. Removes duplicates and replaced units.
-fn sort_and_dedup(mut units: Vec<TimerUnit>) -> Vec<TimerUnit> {
+fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
     // A unit of the kind `Replaced` comes directly behind the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
     units.dedup();
-    let place = |unit: &TimerUnit| (unit.due_ms, unit.phy_offset);
-    let mut kept: Vec<TimerUnit> = Vec::with_capacity(units.len());
+    let place = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
+    let mut kept: Vec<TimerIndexEntry> = Vec::with_capacity(units.len());
     for unit in units {
         if unit.kind != TimerRecordKind::Replaced {
             kept.push(unit);

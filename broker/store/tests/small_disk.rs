@@ -253,17 +253,17 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
 fn a_file_of_two_slots_is_saved_on_a_full_disk() {
     let disk = SmallDisk::mount();
     let path = disk.path().join("state");
-    let mut file = store::SlotFile::new(path.clone());
+    let mut file = store::DoubleBufferedFile::new(path.clone());
     file.save(&[0; 300]).unwrap();
     disk.leave(0);
     assert!(fs::write(disk.path().join("more"), [1; 4096]).is_err());
     for round in 1..20 {
         file.save(&[round; 3000]).unwrap();
-        let read = store::SlotFile::read(&path).unwrap();
+        let read = store::DoubleBufferedFile::read(&path).unwrap();
         assert_eq!(read.unwrap(), [round; 3000]);
         if round % 3 == 0 {
             // Simulate a restart.
-            file = store::SlotFile::new(path.clone());
+            file = store::DoubleBufferedFile::new(path.clone());
         }
     }
     assert!(
@@ -272,7 +272,10 @@ fn a_file_of_two_slots_is_saved_on_a_full_disk() {
     );
     file.save(b"again").unwrap();
     assert!(!disk.path().join("state.tmp").exists());
-    assert_eq!(store::SlotFile::read(&path).unwrap().unwrap(), b"again");
+    assert_eq!(
+        store::DoubleBufferedFile::read(&path).unwrap().unwrap(),
+        b"again"
+    );
 }
 
 /// An ext4 file system in a sparse file, on a disk that has less space than the file system's size.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
-use backup::{BackupRepository, BackupSource, restore};
+use backup::{BackupRepository, BackupSourceStore, restore};
 use harness::eventually;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use rustix::process::Signal;
@@ -30,7 +30,7 @@ async fn back_up(
     let leader = cluster.leader(|_| true).await;
     let end = cluster.status(leader).await.unwrap().last_offset as u64;
     let to = BackupRepository::create(to.to_str().unwrap()).unwrap();
-    let mut source = BackupSource::new(node.store.clone(), None);
+    let mut source = BackupSourceStore::new(node.store.clone(), None);
     eventually("the backup has what was acknowledged", async || {
         let created = source.back_up(&to, now_ms()).await.unwrap();
         created.log.end >= end
@@ -114,7 +114,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     old.nodes[leader].signal(Signal::TERM);
     old.nodes[leader].wait();
     let to = BackupRepository::create(at("last").to_str().unwrap()).unwrap();
-    let mut source = BackupSource::new(old.nodes[leader].store.clone(), None);
+    let mut source = BackupSourceStore::new(old.nodes[leader].store.clone(), None);
     let last = source.back_up(&to, now_ms()).await.unwrap();
     assert!(last.log.end >= end, "{last:?} without {end}");
     old.end().await;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use harness::eventually;
-use store::SlotFile;
+use store::DoubleBufferedFile;
 
 use crate::group::DLedgerCluster;
 
@@ -22,9 +22,9 @@ async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_
         node.kill();
         // Simulates a restart of the machine before the store has written its own files.
         let state = node.store.join(format!("dledger-{}/state", node.name));
-        let mut bytes = SlotFile::read(&state).unwrap().unwrap();
+        let mut bytes = DoubleBufferedFile::read(&state).unwrap().unwrap();
         bytes[BOOT_ID] ^= 1;
-        SlotFile::new(state).save(&bytes).unwrap();
+        DoubleBufferedFile::new(state).save(&bytes).unwrap();
         let conf = fs::read_to_string(&node.conf).unwrap();
         fs::write(&node.conf, conf.replace("ASYNC_FLUSH", "SYNC_FLUSH")).unwrap();
     }

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use harness::eventually;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
-use remoting::connection::RequestView;
+use remoting::connection::RemotingRequestView;
 use remoting::server::{self, RemotingService, ServerConfig};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
@@ -44,7 +44,7 @@ impl RemotingService for OldNameServer {
         &self,
         connection: &Arc<Connection>,
         (): &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let command = request.to_command();

@@ -1,6 +1,6 @@
 //! Known faults of Raft libraries, and our own guarantees, each as a named test.
 
-use broker_raft::entry::{EntryLog, MembershipChange, RecoveryState};
+use broker_raft::entry::{RaftEntryLog, RaftMemberRecoveryState, RaftMembershipChange};
 use broker_raft::member::{RaftRequestError, RaftRole};
 
 use crate::world::{SimConfig, Simulation};
@@ -195,12 +195,12 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
     assert_eq!(world.leader(), None, "one of two has nothing");
     assert_eq!(
         world.member(lost).hard_state().standing,
-        RecoveryState::Empty
+        RaftMemberRecoveryState::Empty
     );
     world.start(leader);
     assert!(world.until(10_000, move |w| {
         let member = w.nodes[&lost].member.as_ref().unwrap();
-        member.hard_state().standing == RecoveryState::Recovered
+        member.hard_state().standing == RaftMemberRecoveryState::Recovered
     }));
     assert_eq!(
         world.nodes[&lost].disk.borrow().base.index,
@@ -240,7 +240,7 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     world.start(lost);
     assert_eq!(
         world.member(lost).hard_state().standing,
-        RecoveryState::LostTail
+        RaftMemberRecoveryState::LostTail
     );
     // The leader's process also stops for a while. If the third member were elected now, messages
     // would be lost.
@@ -252,7 +252,7 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     world.heal();
     assert_eq!(
         world.member(lost).hard_state().standing,
-        RecoveryState::Recovered
+        RaftMemberRecoveryState::Recovered
     );
 }
 
@@ -311,7 +311,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
         })
     };
     for id in [4, 5] {
-        let add = MembershipChange::AddLearner {
+        let add = RaftMembershipChange::AddLearner {
             id,
             address: format!("n{id}:1"),
         };
@@ -325,7 +325,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
         let promoted = |w: &mut Simulation| {
             let done = w
                 .member(leader)
-                .propose(MembershipChange::Promote { id })
+                .propose(RaftMembershipChange::Promote { id })
                 .unwrap()
                 .is_ok();
             w.on(leader, |m| m.propose_pending());
@@ -350,7 +350,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             world.for_ms(50);
             let done = world
                 .member(leader)
-                .propose(MembershipChange::Remove { id })
+                .propose(RaftMembershipChange::Remove { id })
                 .unwrap()
                 .is_ok();
             world.on(leader, |m| m.propose_pending());
@@ -364,7 +364,7 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
     assert_eq!(
         world
             .member(leader)
-            .propose(MembershipChange::Remove { id: leader })
+            .propose(RaftMembershipChange::Remove { id: leader })
             .unwrap(),
         Err(RaftRequestError::Member(leader))
     );
@@ -380,7 +380,7 @@ fn a_removal_that_would_leave_no_quorum_is_refused_with_its_numbers() {
     world.for_ms(5_000);
     let refused = world
         .member(leader)
-        .propose(MembershipChange::Remove { id: alive })
+        .propose(RaftMembershipChange::Remove { id: alive })
         .unwrap();
     assert_eq!(
         refused,

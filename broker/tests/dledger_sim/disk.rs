@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 
 use broker_raft::entry::{
-    EntryDescriptor, EntryLog, HardState, HardStateStore, RaftEntryKind, RaftLogBase,
+    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
 };
 
 use crate::metadata::PersistedMetadata;
@@ -21,7 +21,7 @@ const HEADER: usize = 25;
 pub(crate) struct SimDisk {
     pub(crate) base: RaftLogBase,
     /// Frames from `base.index + 1` on, including those that are not entries yet.
-    pub(crate) frames: Vec<(EntryDescriptor, Vec<u8>)>,
+    pub(crate) frames: Vec<(RaftEntryDescriptor, Vec<u8>)>,
     /// Index of the last entry that the member knows.
     pub(crate) adopted: u64,
     /// Position up to which this log was compared with those of the others.
@@ -59,7 +59,7 @@ impl SimDisk {
         if len + 8 <= rest { end } else { end + rest }
     }
 
-    pub(crate) fn push(&mut self, d: EntryDescriptor, frame: Vec<u8>) {
+    pub(crate) fn push(&mut self, d: RaftEntryDescriptor, frame: Vec<u8>) {
         assert_eq!(d.index, self.appended() + 1, "a hole in the log");
         assert_eq!(
             d.position,
@@ -105,7 +105,7 @@ impl SimDisk {
         }
     }
 
-    pub(crate) fn frame(&self, index: u64) -> Option<&(EntryDescriptor, Vec<u8>)> {
+    pub(crate) fn frame(&self, index: u64) -> Option<&(RaftEntryDescriptor, Vec<u8>)> {
         let at = index.checked_sub(self.base.index + 1)?;
         self.frames.get(at as usize)
     }
@@ -179,7 +179,7 @@ impl SimLog {
     }
 }
 
-impl EntryLog for SimLog {
+impl RaftEntryLog for SimLog {
     fn base(&self) -> RaftLogBase {
         self.0.borrow().base
     }
@@ -198,7 +198,7 @@ impl EntryLog for SimLog {
             .map(|(d, _)| d.term)
     }
 
-    fn entry(&self, index: u64) -> Option<EntryDescriptor> {
+    fn entry(&self, index: u64) -> Option<RaftEntryDescriptor> {
         let disk = self.0.borrow();
         disk.looked.set(disk.looked.get() + 1);
         disk.frame(index)
@@ -206,7 +206,7 @@ impl EntryLog for SimLog {
             .map(|(d, _)| *d)
     }
 
-    fn read(&self, entry: &EntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
+    fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
         let disk = self.0.borrow();
         let (d, frame) = disk.frame(entry.index).ok_or(io::ErrorKind::NotFound)?;
         assert_eq!(d, entry);
@@ -214,13 +214,13 @@ impl EntryLog for SimLog {
         Ok(())
     }
 
-    fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>> {
+    fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
         self.read(entry, &mut out)?;
         Ok(payload(&out).to_vec())
     }
 
-    fn verify(&self, e: &EntryDescriptor, bytes: &[u8]) -> bool {
+    fn verify(&self, e: &RaftEntryDescriptor, bytes: &[u8]) -> bool {
         bytes.len() == e.len as usize
             && bytes.len() >= HEADER
             && bytes == frame(e.index, e.term, e.position, e.kind, payload(bytes))
@@ -230,7 +230,7 @@ impl EntryLog for SimLog {
         !self.0.borrow().full
     }
 
-    fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()> {
+    fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()> {
         self.working()?;
         let mut disk = self.0.borrow_mut();
         assert_eq!(
@@ -250,7 +250,7 @@ impl EntryLog for SimLog {
         term: u64,
         kind: RaftEntryKind,
         payload: &[u8],
-    ) -> io::Result<EntryDescriptor> {
+    ) -> io::Result<RaftEntryDescriptor> {
         self.working()?;
         let mut disk = self.0.borrow_mut();
         assert_eq!(
@@ -260,7 +260,7 @@ impl EntryLog for SimLog {
         );
         let len = frame_len(payload);
         let position = disk.place(len.into());
-        let d = EntryDescriptor {
+        let d = RaftEntryDescriptor {
             index,
             term,
             position,
@@ -272,7 +272,7 @@ impl EntryLog for SimLog {
         Ok(d)
     }
 
-    fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()> {
+    fn adopt(&mut self, entry: &RaftEntryDescriptor) -> io::Result<()> {
         let mut disk = self.0.borrow_mut();
         assert_eq!(entry.index, disk.adopted + 1);
         assert_eq!(disk.frame(entry.index).map(|(d, _)| d), Some(entry));

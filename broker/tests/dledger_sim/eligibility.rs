@@ -1,9 +1,9 @@
 //! Members that must not lead, because they have no room, their disk hangs, or they are about to
 //! stop.
 
-use broker_raft::entry::MembershipChange;
+use broker_raft::entry::RaftMembershipChange;
 use broker_raft::member::{LeaderIneligibility, RaftRequestError, RaftRole, STALL_TICKS, TICK_MS};
-use broker_raft::message::PeerMessageType;
+use broker_raft::message::RaftPeerMessageType;
 
 use crate::cases::{group, others};
 use crate::world::{SimConfig, SimNode, Simulation};
@@ -99,7 +99,7 @@ fn a_hand_over_to_who_must_not_lead_is_not_taken() {
     world.for_ms(300);
     let to = others(&world, leader)[0];
     world.swallowed =
-        Box::new(move |m| m.from == to && m.kind == PeerMessageType::HeartbeatResponse);
+        Box::new(move |m| m.from == to && m.kind == RaftPeerMessageType::HeartbeatResponse);
     world.on(to, |m| m.retire());
     assert_eq!(world.member(leader).transfer(to), Ok(()));
     world.on(leader, |m| m.propose_pending());
@@ -232,7 +232,7 @@ fn who_retires_hands_over_as_soon_as_somebody_can_take_over() {
 #[test]
 fn a_leader_that_retires_goes_when_nobody_takes_what_it_hands_over() {
     let (mut world, leader) = group(3, true);
-    world.swallowed = Box::new(|m| m.kind == PeerMessageType::TimeoutNow);
+    world.swallowed = Box::new(|m| m.kind == RaftPeerMessageType::TimeoutNow);
     world.on(leader, |m| m.retire());
     let began = world.now;
     assert!(world.until(6_000, |w| w.leader().is_some_and(|l| l != leader)));
@@ -260,11 +260,11 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
     };
     world.resting = true;
     // Because of a membership change every member saves the commit index.
-    let add = MembershipChange::AddLearner {
+    let add = RaftMembershipChange::AddLearner {
         id: 4,
         address: "n4:1".into(),
     };
-    for change in [add, MembershipChange::Remove { id: 4 }] {
+    for change in [add, RaftMembershipChange::Remove { id: 4 }] {
         world.for_ms(500);
         assert!(world.member(leader).propose(change).unwrap().is_ok());
         world.on(leader, |m| m.propose_pending());

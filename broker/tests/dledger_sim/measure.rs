@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_raft::entry::{
-    EntryDescriptor, EntryLog, HardState, HardStateStore, Membership, RaftEntryKind, RaftLogBase,
+    HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    RaftLogBase,
 };
-use broker_raft::gate::ProposalGate;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -15,15 +16,15 @@ const SECONDS: f64 = 2.0;
 
 /// A log of descriptors in memory, which are persisted at once.
 #[derive(Default)]
-pub(crate) struct InMemoryLog(Vec<EntryDescriptor>);
+pub(crate) struct InMemoryLog(Vec<RaftEntryDescriptor>);
 
 impl InMemoryLog {
     fn end(&self) -> u64 {
-        self.0.last().map_or(0, EntryDescriptor::end)
+        self.0.last().map_or(0, RaftEntryDescriptor::end)
     }
 }
 
-impl EntryLog for InMemoryLog {
+impl RaftEntryLog for InMemoryLog {
     fn base(&self) -> RaftLogBase {
         RaftLogBase::default()
     }
@@ -39,19 +40,19 @@ impl EntryLog for InMemoryLog {
         }
     }
 
-    fn entry(&self, index: u64) -> Option<EntryDescriptor> {
+    fn entry(&self, index: u64) -> Option<RaftEntryDescriptor> {
         self.0.get(index.checked_sub(1)? as usize).copied()
     }
 
-    fn read(&self, _: &EntryDescriptor, _: &mut Vec<u8>) -> std::io::Result<()> {
+    fn read(&self, _: &RaftEntryDescriptor, _: &mut Vec<u8>) -> std::io::Result<()> {
         Ok(())
     }
 
-    fn payload(&self, _: &EntryDescriptor) -> std::io::Result<Vec<u8>> {
+    fn payload(&self, _: &RaftEntryDescriptor) -> std::io::Result<Vec<u8>> {
         Ok(Vec::new())
     }
 
-    fn verify(&self, _: &EntryDescriptor, _: &[u8]) -> bool {
+    fn verify(&self, _: &RaftEntryDescriptor, _: &[u8]) -> bool {
         true
     }
 
@@ -59,7 +60,7 @@ impl EntryLog for InMemoryLog {
         true
     }
 
-    fn append(&mut self, entry: &EntryDescriptor, _: &[u8]) -> std::io::Result<()> {
+    fn append(&mut self, entry: &RaftEntryDescriptor, _: &[u8]) -> std::io::Result<()> {
         self.0.push(*entry);
         Ok(())
     }
@@ -70,8 +71,8 @@ impl EntryLog for InMemoryLog {
         term: u64,
         kind: RaftEntryKind,
         payload: &[u8],
-    ) -> std::io::Result<EntryDescriptor> {
-        let d = EntryDescriptor {
+    ) -> std::io::Result<RaftEntryDescriptor> {
+        let d = RaftEntryDescriptor {
             index,
             term,
             position: self.end(),
@@ -82,7 +83,7 @@ impl EntryLog for InMemoryLog {
         Ok(d)
     }
 
-    fn adopt(&mut self, entry: &EntryDescriptor) -> std::io::Result<()> {
+    fn adopt(&mut self, entry: &RaftEntryDescriptor) -> std::io::Result<()> {
         self.0.push(*entry);
         Ok(())
     }
@@ -121,8 +122,8 @@ impl HardStateStore for NullStateStore {
 fn what_the_core_costs_an_entry() {
     for batch in [1, 4, 16, 64, 256] {
         let conf = Membership::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));
-        let gates: Vec<Arc<ProposalGate>> = (0..3)
-            .map(|_| Arc::new(ProposalGate::new(u64::MAX / 2)))
+        let gates: Vec<Arc<RaftProposalGate>> = (0..3)
+            .map(|_| Arc::new(RaftProposalGate::new(u64::MAX / 2)))
             .collect();
         let mut members: Vec<RaftMember<InMemoryLog, NullStateStore>> = (1..=3)
             .map(|id| {

@@ -3,9 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use broker::dledger::metadata::{MetadataCheckpoint, MetadataLedger, MetadataTables};
-use broker_core::metadata::committer::{DeletedGroup, MetadataChanges, SubscriptionGroupRow};
-use broker_raft::entry::{EntryDescriptor, RaftEntryKind};
+use broker::dledger::metadata::{
+    MetadataCheckpoint, ReplicatedMetadataState, ReplicatedMetadataTables,
+};
+use broker_core::metadata::committer::{
+    DeletedSubscriptionGroup, MetadataChangeBatch, SubscriptionGroupRow,
+};
+use broker_raft::entry::{RaftEntryDescriptor, RaftEntryKind};
 use broker_raft::member::{RaftRole, RaftRoleState};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
@@ -23,13 +27,13 @@ const AT_ONCE: u64 = 600;
 #[derive(Clone, Debug)]
 pub(crate) struct PersistedMetadata {
     saved: MetadataCheckpoint,
-    tables: MetadataTables,
+    tables: ReplicatedMetadataTables,
 }
 
 /// A member's metadata in memory.
 #[derive(Default)]
 pub(crate) struct InMemoryMetadata {
-    pub(crate) ledger: MetadataLedger,
+    pub(crate) ledger: ReplicatedMetadataState,
     /// The log was reset, so rows are still missing.
     partial: bool,
     /// Changes whose clients wait for a response.
@@ -40,7 +44,7 @@ pub(crate) struct InMemoryMetadata {
 /// code.
 type MetadataModel = BTreeMap<String, i32>;
 
-fn apply(model: &mut MetadataModel, changes: &MetadataChanges) {
+fn apply(model: &mut MetadataModel, changes: &MetadataChangeBatch) {
     for t in &changes.topics {
         model.insert(t.topic_name.clone(), t.read_queue_nums);
     }
@@ -55,7 +59,7 @@ fn apply(model: &mut MetadataModel, changes: &MetadataChanges) {
     }
 }
 
-fn model_of(tables: &MetadataTables) -> MetadataModel {
+fn model_of(tables: &ReplicatedMetadataTables) -> MetadataModel {
     let topics = tables
         .topics()
         .map(|t| (t.topic_name.clone(), t.read_queue_nums));
@@ -67,7 +71,7 @@ fn model_of(tables: &MetadataTables) -> MetadataModel {
 /// All committed changes, by the index of their entries.
 #[derive(Default)]
 pub(crate) struct CommittedChanges {
-    changes: BTreeMap<u64, MetadataChanges>,
+    changes: BTreeMap<u64, MetadataChangeBatch>,
     /// Changes that were acknowledged.
     acknowledged: Vec<u64>,
 }
@@ -92,11 +96,13 @@ impl Simulation {
         let ledger = match &disk.tables {
             Some(PersistedMetadata { saved, tables }) if saved.index >= base => {
                 let (topics, groups) = (tables.topics().cloned(), tables.groups().cloned());
-                let tables = MetadataTables::of(saved.oldest, topics, groups);
-                MetadataLedger::new(tables, saved.index.min(last), saved.complete)
+                let tables = ReplicatedMetadataTables::of(saved.oldest, topics, groups);
+                ReplicatedMetadataState::new(tables, saved.index.min(last), saved.complete)
             }
-            Some(_) => MetadataLedger::new(MetadataTables::default(), base, true),
-            None => MetadataLedger::new(MetadataTables::default(), base, false),
+            Some(_) => {
+                ReplicatedMetadataState::new(ReplicatedMetadataTables::default(), base, true)
+            }
+            None => ReplicatedMetadataState::new(ReplicatedMetadataTables::default(), base, false),
         };
         drop(disk);
         let partial = base > 0 && ledger.applied() == base;
@@ -125,7 +131,7 @@ impl Simulation {
             complete: ledger.is_complete(),
             ..MetadataCheckpoint::default()
         };
-        let tables = MetadataTables::clone(ledger.committed());
+        let tables = ReplicatedMetadataTables::clone(ledger.committed());
         disk.tables = Some(PersistedMetadata { saved, tables });
     }
 
@@ -161,31 +167,31 @@ impl Simulation {
         self.pump_in(id, life, wait);
     }
 
-    fn some_changes(&mut self) -> MetadataChanges {
+    fn some_changes(&mut self) -> MetadataChangeBatch {
         let name = self.random.below(NAMES);
         let number = self.random.below(1 << 20) as i32;
         match self.random.below(10) {
-            0..5 => MetadataChanges::of_topics([TopicConfig {
+            0..5 => MetadataChangeBatch::of_topics([TopicConfig {
                 read_queue_nums: number,
                 ..TopicConfig::new(format!("t{name}"), 4, 6)
             }]),
-            5..8 => MetadataChanges::of_groups([SubscriptionGroupRow {
+            5..8 => MetadataChangeBatch::of_groups([SubscriptionGroupRow {
                 config: SubscriptionGroupConfig {
                     retry_max_times: number,
                     ..SubscriptionGroupConfig::new(format!("g{name}"))
                 },
                 forbidden: BTreeMap::new(),
             }]),
-            8 => MetadataChanges {
+            8 => MetadataChangeBatch {
                 deleted_topics: vec![format!("t{name}")],
-                ..MetadataChanges::default()
+                ..MetadataChangeBatch::default()
             },
-            _ => MetadataChanges {
-                deleted_groups: vec![DeletedGroup {
+            _ => MetadataChangeBatch {
+                deleted_groups: vec![DeletedSubscriptionGroup {
                     name: format!("g{name}"),
                     offsets: false,
                 }],
-                ..MetadataChanges::default()
+                ..MetadataChangeBatch::default()
             },
         }
     }
@@ -203,13 +209,13 @@ impl Simulation {
             let below = old.last().map_or(disk.base.index, |(d, _)| d.index);
             node.known.ledger.rows_to_renew(below + 1, AT_ONCE)
         };
-        if due != MetadataChanges::default() && self.append_changes(id, due) {
+        if due != MetadataChangeBatch::default() && self.append_changes(id, due) {
             self.count.renewed += 1;
         }
     }
 
     /// Appends a change through the gate, as the send path does.
-    pub(crate) fn append_changes(&mut self, id: u64, changes: MetadataChanges) -> bool {
+    pub(crate) fn append_changes(&mut self, id: u64, changes: MetadataChangeBatch) -> bool {
         let node = self.node(id);
         if node.member.is_none()
             || node.disk.borrow().full
@@ -230,7 +236,7 @@ impl Simulation {
         let Ok(stamp) = node.gate.stamp(RaftEntryKind::Tables, position, len) else {
             return false;
         };
-        let d = EntryDescriptor {
+        let d = RaftEntryDescriptor {
             index: stamp.index,
             term: stamp.term,
             position,
@@ -254,7 +260,7 @@ impl Simulation {
         let mut model = model_of(ledger.committed());
         for (d, frame) in &node.disk.borrow().frames {
             if d.kind == RaftEntryKind::Tables && d.index > ledger.applied() {
-                let changes = MetadataChanges::decode(disk::payload(frame)).expect("a change");
+                let changes = MetadataChangeBatch::decode(disk::payload(frame)).expect("a change");
                 apply(&mut model, &changes);
             }
         }
@@ -293,7 +299,7 @@ impl Simulation {
         for &index in told {
             let disk = node.disk.borrow();
             let (_, frame) = disk.frame(index).expect("what is told is in the log");
-            let changes = MetadataChanges::decode(disk::payload(frame)).expect("a change");
+            let changes = MetadataChangeBatch::decode(disk::payload(frame)).expect("a change");
             drop(disk);
             known.ledger.apply_committed(index, &changes);
             let before = self

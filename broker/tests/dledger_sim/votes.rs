@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker_raft::entry::{Membership, RecoveryState};
-use broker_raft::gate::ProposalGate;
+use broker_raft::entry::{Membership, RaftMemberRecoveryState};
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{ELECTION_TICKS, RaftMember, RaftRole, RaftSettings};
-use broker_raft::message::{PeerMessage, PeerMessageType};
+use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 
 use crate::measure::{InMemoryLog, NullStateStore};
 
@@ -16,7 +16,7 @@ type InMemoryMember = RaftMember<InMemoryLog, NullStateStore>;
 struct InMemoryRaftGroup {
     members: Vec<InMemoryMember>,
     /// Messages in flight.
-    messages: VecDeque<PeerMessage>,
+    messages: VecDeque<RaftPeerMessage>,
 }
 
 fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
@@ -29,7 +29,7 @@ fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
         now_ms: life,
         seed: 11,
     };
-    let gate = Arc::new(ProposalGate::new(u64::MAX / 2));
+    let gate = Arc::new(RaftProposalGate::new(u64::MAX / 2));
     RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate).unwrap()
 }
 
@@ -53,7 +53,7 @@ impl InMemoryRaftGroup {
         self.messages.extend(out.messages);
     }
 
-    fn step(&mut self, m: PeerMessage) {
+    fn step(&mut self, m: RaftPeerMessage) {
         let to = m.to;
         let frames = vec![0; m.frames_len() as usize];
         self.at(to).step(m, &frames).unwrap();
@@ -63,7 +63,7 @@ impl InMemoryRaftGroup {
 
     /// Delivers messages for which `passes` is true, until there are none left. The others stay in
     /// flight.
-    fn deliver(&mut self, passes: impl Fn(&PeerMessage) -> bool) {
+    fn deliver(&mut self, passes: impl Fn(&RaftPeerMessage) -> bool) {
         let mut kept = VecDeque::new();
         while let Some(m) = self.messages.pop_front() {
             if passes(&m) {
@@ -82,7 +82,8 @@ impl InMemoryRaftGroup {
                 self.tick(id, 1);
             }
             self.deliver(|_| true);
-            let sound = |m: &InMemoryMember| m.hard_state().standing == RecoveryState::Recovered;
+            let sound =
+                |m: &InMemoryMember| m.hard_state().standing == RaftMemberRecoveryState::Recovered;
             let leads = |m: &InMemoryMember| m.role().role == RaftRole::Leading;
             if self.members.iter().all(sound)
                 && let Some(leader) = self.members.iter().position(leads)
@@ -117,18 +118,18 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     }
     group.messages.clear();
     group.tick(early, 2 * ELECTION_TICKS - 1);
-    let among = |m: &PeerMessage, ids: &[u64]| ids.contains(&m.from) && ids.contains(&m.to);
+    let among = |m: &RaftPeerMessage, ids: &[u64]| ids.contains(&m.from) && ids.contains(&m.to);
     group.deliver(|m| {
         let pre = matches!(
             m.kind,
-            PeerMessageType::PreVote | PeerMessageType::PreVoteResponse
+            RaftPeerMessageType::PreVote | RaftPeerMessageType::PreVoteResponse
         );
         pre && among(m, &[early, forgetful, x])
     });
     let request = group
         .messages
         .iter()
-        .find(|m| m.kind == PeerMessageType::Vote && m.to == x)
+        .find(|m| m.kind == RaftPeerMessageType::Vote && m.to == x)
         .cloned()
         .expect("a candidate asks for votes");
     assert_eq!(request.term, term + 1);
@@ -148,7 +149,7 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     assert_eq!(group.at(leader).role().term, term);
     assert_eq!(
         group.at(forgetful).hard_state().standing,
-        RecoveryState::Recovered
+        RaftMemberRecoveryState::Recovered
     );
 
     // The leader has failed. The old request for a vote arrives, and another candidate sends one,
@@ -178,7 +179,7 @@ fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
     let asked = leader % 3 + 1;
     group.messages.clear();
     *group.at(asked) = member(asked, 3, 2);
-    let mut request = PeerMessage::new(PeerMessageType::Vote, leader, asked);
+    let mut request = RaftPeerMessage::new(RaftPeerMessageType::Vote, leader, asked);
     (request.term, request.index, request.log_term) = (9, 50, 8);
     request.session = 1;
     for (life, granted) in [(0, false), (1, false), (2, true)] {
@@ -186,7 +187,7 @@ fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
         group.step(request.clone());
         let response = group.messages.pop_back();
         let given = response
-            .is_some_and(|m| m.kind == PeerMessageType::VoteResponse && !m.reject && m.unsure);
+            .is_some_and(|m| m.kind == RaftPeerMessageType::VoteResponse && !m.reject && m.unsure);
         assert_eq!(given, granted, "asked in life {life}");
     }
 }

@@ -8,15 +8,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use broker_raft::entry::{
-    EntryDescriptor, EntryLog, HardState, Membership, MembershipChange, RaftEntryKind,
-    RecoveryState,
+    HardState, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    RaftMemberRecoveryState, RaftMembershipChange,
 };
-use broker_raft::gate::ProposalGate;
+use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
-    APPEND_BYTES, CommitWatermark, ELECTION_TICKS, RaftMember, RaftOutput, RaftRole, RaftRoleState,
-    RaftSettings, TICK_MS,
+    APPEND_BYTES, ELECTION_TICKS, RaftCommitWatermark, RaftMember, RaftOutput, RaftRole,
+    RaftRoleState, RaftSettings, TICK_MS,
 };
-use broker_raft::message::PeerMessage;
+use broker_raft::message::RaftPeerMessage;
 
 use crate::disk::{self, SEGMENT, SimDisk, SimLog, SimStateFile};
 use crate::metadata::{CommittedChanges, InMemoryMetadata};
@@ -212,7 +212,7 @@ struct InFlightSend {
 pub(crate) struct SimNode {
     pub(crate) disk: Rc<RefCell<SimDisk>>,
     pub(crate) member: Option<SimMember>,
-    pub(crate) gate: Arc<ProposalGate>,
+    pub(crate) gate: Arc<RaftProposalGate>,
     pub(crate) life: u64,
     /// The process is paused until then (SIGSTOP).
     paused_until: u64,
@@ -224,7 +224,7 @@ pub(crate) struct SimNode {
     unclean: bool,
     waiting: Vec<InFlightSend>,
     checked: u64,
-    pub(crate) told: CommitWatermark,
+    pub(crate) told: RaftCommitWatermark,
     pub(crate) role: Option<RaftRoleState>,
     pub(crate) conf: Membership,
     pub(crate) known: InMemoryMetadata,
@@ -262,7 +262,7 @@ pub(crate) struct Simulation {
     pub(crate) nodes: BTreeMap<u64, SimNode>,
     blocked: BTreeSet<(u64, u64)>,
     /// Messages that are always lost, in addition to random losses.
-    pub(crate) swallowed: Box<dyn Fn(&PeerMessage) -> bool>,
+    pub(crate) swallowed: Box<dyn Fn(&RaftPeerMessage) -> bool>,
     /// All committed entries from index 1 on: term, and hash of everything up to the entry.
     pub(crate) committed: Vec<(u64, u64)>,
     /// Acknowledged messages: index, and hash of everything up to it.
@@ -361,7 +361,7 @@ impl Simulation {
         let node = self.nodes.entry(id).or_insert_with(|| SimNode {
             disk: Rc::default(),
             member: None,
-            gate: Arc::new(ProposalGate::new(MAX_UNCOMMITTED)),
+            gate: Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED)),
             life: 0,
             paused_until: 0,
             stalled_until: 0,
@@ -369,7 +369,7 @@ impl Simulation {
             unclean: false,
             waiting: Vec::new(),
             checked: 0,
-            told: CommitWatermark::default(),
+            told: RaftCommitWatermark::default(),
             role: None,
             conf: Membership::default(),
             known: InMemoryMetadata::default(),
@@ -378,9 +378,9 @@ impl Simulation {
         assert!(node.member.is_none());
         node.disk.borrow_mut().start(sync);
         node.life += 1;
-        node.gate = Arc::new(ProposalGate::new(MAX_UNCOMMITTED));
+        node.gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED));
         node.checked = 0;
-        node.told = CommitWatermark::default();
+        node.told = RaftCommitWatermark::default();
         node.waiting.clear();
         node.role = None;
         node.writing = false;
@@ -523,7 +523,7 @@ impl Simulation {
 
     /// Whether all members may vote and acknowledge. Only then may a group lose a member.
     pub(crate) fn all_sound(&self) -> bool {
-        let sound = |m: &SimMember| m.hard_state().standing == RecoveryState::Recovered;
+        let sound = |m: &SimMember| m.hard_state().standing == RaftMemberRecoveryState::Recovered;
         self.nodes
             .values()
             .all(|n| n.member.as_ref().is_some_and(sound))
@@ -671,7 +671,7 @@ impl Simulation {
                             let s = m.status();
                             s.last == last
                                 && s.committed == last
-                                && s.standing == RecoveryState::Recovered
+                                && s.standing == RaftMemberRecoveryState::Recovered
                                 && s.conf == status.conf
                         })
                 })
@@ -978,7 +978,7 @@ impl Simulation {
     }
 
     /// A member reports that everything up to this position is committed.
-    fn committed_on(&mut self, id: u64, commit: CommitWatermark) {
+    fn committed_on(&mut self, id: u64, commit: RaftCommitWatermark) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -1101,7 +1101,7 @@ impl Simulation {
         assert!(node.told.index <= log.last_index());
     }
 
-    fn post(&mut self, m: PeerMessage) {
+    fn post(&mut self, m: RaftPeerMessage) {
         let Some(node) = self.nodes.get(&m.from) else {
             return;
         };
@@ -1132,7 +1132,7 @@ impl Simulation {
     }
 
     fn deliver(&mut self, bytes: Vec<u8>, frames: Vec<u8>) {
-        let m = PeerMessage::decode(&bytes).expect("what a member says can be read");
+        let m = RaftPeerMessage::decode(&bytes).expect("what a member says can be read");
         let to = m.to;
         let Some(node) = self.nodes.get(&to).filter(|n| n.member.is_some()) else {
             return;
@@ -1147,11 +1147,11 @@ impl Simulation {
         let Some(node) = self.nodes.get(&to) else {
             return;
         };
-        if standing != Some(RecoveryState::Recovered)
+        if standing != Some(RaftMemberRecoveryState::Recovered)
             && node
                 .member
                 .as_ref()
-                .is_some_and(|m| m.hard_state().standing == RecoveryState::Recovered)
+                .is_some_and(|m| m.hard_state().standing == RaftMemberRecoveryState::Recovered)
         {
             self.count.recovered += 1;
         }
@@ -1202,7 +1202,7 @@ impl Simulation {
             return false;
         };
         assert!(node.member.is_some());
-        let d = EntryDescriptor {
+        let d = RaftEntryDescriptor {
             index: stamp.index,
             term: stamp.term,
             position,
@@ -1227,13 +1227,13 @@ impl Simulation {
             return true;
         };
         if let Some(member) = &node.member {
-            return member.hard_state().standing != RecoveryState::Recovered;
+            return member.hard_state().standing != RaftMemberRecoveryState::Recovered;
         }
         let state = node.disk.borrow().state.clone();
         let standing = state
             .and_then(|s| HardState::decode(&s))
             .map(|s| s.standing);
-        standing != Some(RecoveryState::Recovered) || node.unclean
+        standing != Some(RaftMemberRecoveryState::Recovered) || node.unclean
     }
 
     /// Whether one more voter may lose acknowledged entries. This is allowed only for a minority at
@@ -1246,7 +1246,8 @@ impl Simulation {
             self.nodes.get(v).is_some_and(|n| {
                 let state = n.disk.borrow().state.clone();
                 state.and_then(|s| HardState::decode(&s)).is_none_or(|s| {
-                    s.conf().is_some_and(|(_, c)| *c == conf) || s.standing == RecoveryState::Empty
+                    s.conf().is_some_and(|(_, c)| *c == conf)
+                        || s.standing == RaftMemberRecoveryState::Empty
                 })
             })
         });
@@ -1404,25 +1405,25 @@ impl Simulation {
         let members: Vec<u64> = conf.voters.iter().chain(&conf.learners).copied().collect();
         let change = if let Some(&id) = conf.learners.first() {
             if self.random.permille(900) {
-                MembershipChange::Promote { id }
+                RaftMembershipChange::Promote { id }
             } else {
-                MembershipChange::Remove { id }
+                RaftMembershipChange::Remove { id }
             }
         } else if conf.voters.len() > 3 && self.random.permille(500) || conf.voters.len() >= 5 {
             let Some(id) = self.random.pick(&members) else {
                 return;
             };
-            MembershipChange::Remove { id }
+            RaftMembershipChange::Remove { id }
         } else {
             let Some(id) = (1..=7).find(|id| !members.contains(id)) else {
                 return;
             };
-            MembershipChange::AddLearner {
+            RaftMembershipChange::AddLearner {
                 id,
                 address: format!("n{id}:1"),
             }
         };
-        if let MembershipChange::Promote { id } = change
+        if let RaftMembershipChange::Promote { id } = change
             && self.shaky(id)
         {
             // The member lost its volume after its last contact with the leader, so the change
@@ -1438,7 +1439,7 @@ impl Simulation {
         }
         self.say(|_| format!("n{leader} proposes {change:?}"));
         self.count.changes += 1;
-        if let MembershipChange::AddLearner { id, .. } = change {
+        if let RaftMembershipChange::AddLearner { id, .. } = change {
             // This is a new pod: no process runs under this id, and its volume is empty.
             if self.nodes.get(&id).is_some_and(|n| n.member.is_some()) {
                 self.stop(id, |_, disk| disk.base.index);

@@ -11,7 +11,7 @@ use harness::{
     send_request, small_config,
 };
 use namesrv::{NameServer, NamesrvConfig};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::Clock;
 
@@ -100,7 +100,7 @@ fn bodies(brokers: &[&Broker]) -> Vec<String> {
         let store = &broker.state.store;
         for (position, ..) in store.query_consume_queue("T", 0, 0, 1_000) {
             let bytes = store.record_at(position.unsigned_abs()).unwrap();
-            let record = RecordView::parse(&bytes).unwrap();
+            let record = MessageRecordView::parse(&bytes).unwrap();
             all.push(String::from_utf8(record.body.to_vec()).unwrap());
         }
     }
@@ -204,7 +204,10 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     to_other.heartbeat(&producer("p", "P")).await;
     to_other.until_asked(code::CHECK_TRANSACTION_STATE, 1).await;
     let request = &to_other.asked(code::CHECK_TRANSACTION_STATE)[0];
-    assert_eq!(RecordView::parse(&request.body).unwrap().body, b"open");
+    assert_eq!(
+        MessageRecordView::parse(&request.body).unwrap().body,
+        b"open"
+    );
     let field = |name| request.ext(name).unwrap();
     let copy = end(field("tranStateTableOffset"), field("commitLogOffset"));
     decide(&to_other, &copy, COMMIT).await;
@@ -224,7 +227,10 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
         .send(pull_request("G", "T", 0, 0, "*", 0))
         .await;
     assert_eq!(read.code, response_code::SUCCESS, "{:?}", read.remark);
-    assert_eq!(RecordView::parse(&read.body).unwrap().body, b"committed");
+    assert_eq!(
+        MessageRecordView::parse(&read.body).unwrap().body,
+        b"committed"
+    );
 
     let master = cluster.start("a", 0, |_| {}).await;
     assert!(!slave.state.acting.is_acting());

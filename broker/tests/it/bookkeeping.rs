@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use harness::{TIMEOUT, TestBroker, send_request};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 use store::TimerProgress;
 
@@ -36,7 +36,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         let properties = format!("{name}\u{1}x\u{2}");
         let (_, offset) = rig.admin.produce("T", 0, "body", &properties).await;
         let stored = rig.admin.until_pulled("G", "T", 0, offset).await;
-        let value = property(&RecordView::parse(&stored).unwrap(), name);
+        let value = property(&MessageRecordView::parse(&stored).unwrap(), name);
         assert_eq!(value.is_some(), of_clients.contains(&name), "{name}");
     }
     let marker = send_request("T", 0, 1, "TIMER_DEL_UNIQKEY\u{1}x\u{2}", b"body");

@@ -146,7 +146,7 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     // Level 1 is tried before level 2.
     state
         .schedule
-        .start(broker_core::delay::delivery::DeliveryTarget::OwnLog)
+        .start(broker_core::delay::delivery::DueMessageDestination::OwnLog)
         .unwrap();
     rig.admin.until_pulled("G", "T", 1, 0).await;
     assert_eq!(state.store.max_offset("T", 2), 0);

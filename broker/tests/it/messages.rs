@@ -8,7 +8,7 @@ use broker::{Broker, BrokerConfig, BrokerSettings};
 use harness::{TIMEOUT, eventually, free_port, name_server, name_server_config, small_config};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData, TopicRouteData};
-use protocol::message::{self, BatchMessage, MessageId, RecordView};
+use protocol::message::{self, BatchMessage, MessageId, MessageRecordView};
 use protocol::{RemotingCommand, SerializeType, json, request_code, response_code};
 use remoting::RemotingClient;
 
@@ -131,7 +131,7 @@ async fn a_message_goes_in_and_comes_out_by_queue_by_id_and_by_key() {
             ),
             ("1", "0", "1")
         );
-        let record = RecordView::parse(&pulled.body).unwrap();
+        let record = MessageRecordView::parse(&pulled.body).unwrap();
         assert!(record.crc_ok());
         assert_eq!(
             (record.body, record.flag, record.born_timestamp),
@@ -469,7 +469,7 @@ async fn a_delayed_message_arrives_when_it_is_due() {
     assert_eq!(sent.code, response_code::SUCCESS);
     assert_eq!(bodies(&client.pull("T", 0, 0, "*", 0).await), ["now"]);
     let waiting = client.call(pull("SCHEDULE_TOPIC_XXXX", 0, 0, "*", 0)).await;
-    let record = RecordView::parse(&waiting.body).unwrap();
+    let record = MessageRecordView::parse(&waiting.body).unwrap();
     assert_eq!(
         (record.property("REAL_TOPIC"), record.property("REAL_QID")),
         (Some(&b"T"[..]), Some(&b"0"[..]))

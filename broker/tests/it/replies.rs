@@ -6,7 +6,7 @@ use std::sync::Arc;
 use harness::{eventually, name_server, small_config, start_broker};
 use parking_lot::Mutex;
 use protocol::body::{HeartbeatData, ProducerData};
-use protocol::json::{self, QueueKeyStyle};
+use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::support::TestClient;
@@ -37,7 +37,7 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
         ..HeartbeatData::default()
     };
     RemotingCommand::request(request_code::HEART_BEAT)
-        .with_body(json::to_vec(&heartbeat, QueueKeyStyle::Escaped))
+        .with_body(json::to_vec(&heartbeat, JsonQueueKeyStyle::Escaped))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

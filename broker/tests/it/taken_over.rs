@@ -6,7 +6,7 @@ use std::path::Path;
 
 use broker::{Broker, BrokerSettings};
 use harness::{pull_request, send_request, small_config, start_broker};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::support::TestClient;
@@ -25,7 +25,7 @@ async fn body_at(client: &TestClient, offset: i64) -> Vec<u8> {
     let response = client
         .call(pull_request("G", "T", 0, offset, "*", 20_000))
         .await;
-    let record = RecordView::parse(&response.body).unwrap();
+    let record = MessageRecordView::parse(&response.body).unwrap();
     record.body.to_vec()
 }
 

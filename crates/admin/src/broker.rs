@@ -12,7 +12,7 @@ use crate::runtime_info::BrokerRuntimeInfo;
 
 /// The configuration that a broker or name server reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReportedConfig {
+pub struct ReportedServerConfig {
     /// Values by key.
     pub values: BTreeMap<String, String>,
     /// Hash of the file with which the broker started. Only our brokers report it.
@@ -41,7 +41,7 @@ impl AdminClient {
     }
 
     /// The current configuration of a broker.
-    pub async fn broker_config(&self, broker: &str) -> Result<ReportedConfig> {
+    pub async fn broker_config(&self, broker: &str) -> Result<ReportedServerConfig> {
         let response = self
             .call(
                 broker,
@@ -49,7 +49,7 @@ impl AdminClient {
             )
             .await?;
         let header: GetBrokerConfigResponseHeader = header(broker, &response)?;
-        Ok(ReportedConfig {
+        Ok(ReportedServerConfig {
             values: parse_properties(broker, &response)?,
             config_hash: header.config_hash,
             version: header.version,

@@ -16,13 +16,13 @@ use serde::de::DeserializeOwned;
 use tracing::Instrument as _;
 
 use crate::error::{AdminError, Result};
-use crate::paging::{PageAssembler, PagingStep, TablePage};
+use crate::paging::{MetadataPageAssembler, MetadataPagingStep, MetadataTablePage};
 
 /// Rows in one page of a table. This fits into a frame, however long the names are.
 const PAGE_SIZE: usize = 2_000;
 
 /// A table that brokers of 5.4 and later return in pages.
-pub(crate) struct PagedTableSpec {
+pub(crate) struct PagedMetadataTableSpec {
     pub(crate) code: i32,
     pub(crate) what: &'static str,
     pub(crate) from: &'static str,
@@ -207,11 +207,11 @@ impl AdminClient {
     pub(crate) async fn fetch_paged_table<B: DeserializeOwned, T>(
         &self,
         broker: &str,
-        paged: &PagedTableSpec,
+        paged: &PagedMetadataTableSpec,
         known: Option<DataVersion>,
         mut rows: impl FnMut(B) -> (DataVersion, BTreeMap<String, T>),
     ) -> Result<Option<(DataVersion, BTreeMap<String, T>)>> {
-        let mut pages = PageAssembler::default();
+        let mut pages = MetadataPageAssembler::default();
         // To compare only the version, one row is enough.
         let (mut from, mut most) = (0, if known.is_some() { 1 } else { PAGE_SIZE });
         loop {
@@ -227,7 +227,7 @@ impl AdminClient {
             if Some(version) == known {
                 return Ok(None);
             }
-            let next = pages.add(TablePage {
+            let next = pages.add(MetadataTablePage {
                 version,
                 rows,
                 total: response
@@ -236,11 +236,11 @@ impl AdminClient {
             });
             most = PAGE_SIZE;
             match next {
-                PagingStep::From(next) => from = next,
-                PagingStep::GiveUp => {
+                MetadataPagingStep::From(next) => from = next,
+                MetadataPagingStep::GiveUp => {
                     return Err(AdminError::Unsettled(paged.what, broker.to_owned()));
                 }
-                PagingStep::Done => return Ok(Some(pages.into_rows())),
+                MetadataPagingStep::Done => return Ok(Some(pages.into_rows())),
             }
         }
     }

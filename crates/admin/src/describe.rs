@@ -10,8 +10,8 @@ use protocol::version_name;
 use serde::Serialize;
 
 use crate::client::AdminClient;
-use crate::diagnosis::{DiagnosisFinding, DiagnosisInput, findings};
-use crate::error::{MissingBrokers, Result};
+use crate::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisInput, findings};
+use crate::error::{Result, UnresponsiveBrokers};
 use crate::message::MessageExt;
 use crate::produce::now_ms;
 use crate::progress::QueueProgressRow;
@@ -37,7 +37,7 @@ pub struct GroupSnapshot {
     /// The members on each broker that has responded.
     pub connections: BTreeMap<String, Option<ConsumerConnection>>,
     /// Brokers that have not reported the progress.
-    pub missing: MissingBrokers,
+    pub missing: UnresponsiveBrokers,
 }
 
 /// A consumer group as the console and the command line show it.
@@ -45,7 +45,7 @@ pub struct GroupSnapshot {
 #[serde(rename_all = "camelCase")]
 pub struct GroupDescription {
     /// Why the group does not consume, or not everything.
-    pub findings: Vec<DiagnosisFinding>,
+    pub findings: Vec<ConsumerDiagnosisFinding>,
     /// `None` if no broker has responded.
     pub members: Option<Vec<ConsumerRow>>,
     /// Some members do not report which queues they read.
@@ -65,7 +65,7 @@ pub struct GroupDescription {
     pub settings: Option<SubscriptionGroupConfig>,
     /// Brokers whose queues are missing.
     #[serde(flatten)]
-    pub missing: MissingBrokers,
+    pub missing: UnresponsiveBrokers,
 }
 
 /// A connected consumer.
@@ -150,7 +150,7 @@ impl GroupSnapshot {
         let responded = !self.connections.is_empty();
         let tags = tags.into_iter().map(Option::unwrap_or_default);
         Some(GroupDescription {
-            findings: findings(&DiagnosisInput {
+            findings: findings(&ConsumerDiagnosisInput {
                 now_ms: now_ms(),
                 model: first.map(|connection| connection.message_model),
                 members: responded.then_some(&reports),

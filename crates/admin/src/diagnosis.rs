@@ -17,7 +17,7 @@ const MAX_NAMED: usize = 6;
 /// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub enum FindingSeverity {
+pub enum ConsumerDiagnosisSeverity {
     /// Messages are not consumed because of this.
     Problem,
     /// This can be intended.
@@ -27,18 +27,18 @@ pub enum FindingSeverity {
 /// One reason. `{}` in `text` stands for the next of `values`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct DiagnosisFinding {
+pub struct ConsumerDiagnosisFinding {
     /// A stable name for scripts, such as `noMember`.
     pub reason: &'static str,
     /// How much it matters.
-    pub level: FindingSeverity,
+    pub level: ConsumerDiagnosisSeverity,
     /// The English sentence, which is also the key of its translations.
     pub text: &'static str,
     /// What the sentence names.
     pub values: Vec<String>,
 }
 
-impl std::fmt::Display for DiagnosisFinding {
+impl std::fmt::Display for ConsumerDiagnosisFinding {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut values = self.values.iter().map(String::as_str);
         self.text
@@ -70,7 +70,7 @@ const PAUSED: &str =
 const FILTERED: &str = "None of the newest messages of {} has a tag that the group wants. It wants {}; the messages have {}.";
 const RETRYING: &str = "{} messages have failed and wait to be consumed again.";
 
-pub(crate) struct DiagnosisInput<'a> {
+pub(crate) struct ConsumerDiagnosisInput<'a> {
     pub(crate) now_ms: i64,
     pub(crate) model: Option<MessageModel>,
     /// Connected clients, with their own reports; `None` if a client gives none, as those that
@@ -88,11 +88,11 @@ pub(crate) struct DiagnosisInput<'a> {
 
 fn finding<const N: usize>(
     reason: &'static str,
-    level: FindingSeverity,
+    level: ConsumerDiagnosisSeverity,
     text: &'static str,
     values: [String; N],
-) -> DiagnosisFinding {
-    DiagnosisFinding {
+) -> ConsumerDiagnosisFinding {
+    ConsumerDiagnosisFinding {
         reason,
         level,
         text,
@@ -114,8 +114,8 @@ fn name(queue: &MessageQueue) -> String {
     format!("{} {}:{}", queue.topic, queue.broker_name, queue.queue_id)
 }
 
-pub(crate) fn findings(evidence: &DiagnosisInput<'_>) -> Vec<DiagnosisFinding> {
-    use FindingSeverity::{Note, Problem};
+pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDiagnosisFinding> {
+    use ConsumerDiagnosisSeverity::{Note, Problem};
 
     let mut found = Vec::new();
     if !evidence.disabled.is_empty() {
@@ -174,7 +174,7 @@ pub(crate) fn findings(evidence: &DiagnosisInput<'_>) -> Vec<DiagnosisFinding> {
 
 fn different_subscriptions(
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
-) -> Option<DiagnosisFinding> {
+) -> Option<ConsumerDiagnosisFinding> {
     let mut topics: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
     let reports: Vec<&ConsumerRunningInfo> = members.values().flatten().collect();
     for subscription in reports.iter().flat_map(|info| &info.subscription_set) {
@@ -197,7 +197,7 @@ fn different_subscriptions(
     let values = [topic.to_owned(), list(texts.chain(nothing))];
     Some(finding(
         "differentSubscriptions",
-        FindingSeverity::Problem,
+        ConsumerDiagnosisSeverity::Problem,
         DIFFERENT,
         values,
     ))
@@ -205,9 +205,9 @@ fn different_subscriptions(
 
 /// Queues without a member, and members without a queue. Only complete reports can tell.
 fn unread(
-    evidence: &DiagnosisInput<'_>,
+    evidence: &ConsumerDiagnosisInput<'_>,
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
-) -> Vec<DiagnosisFinding> {
+) -> Vec<ConsumerDiagnosisFinding> {
     let reports: Option<Vec<&ConsumerRunningInfo>> = members.values().map(Option::as_ref).collect();
     let Some(reports) = reports.filter(|reports| !reports.is_empty()) else {
         return Vec::new();
@@ -234,7 +234,7 @@ fn unread(
     if !alone.is_empty() {
         found.push(finding(
             "queueWithoutMember",
-            FindingSeverity::Problem,
+            ConsumerDiagnosisSeverity::Problem,
             UNREAD,
             [list(alone)],
         ));
@@ -254,7 +254,7 @@ fn unread(
     if !idle.is_empty() && idle.len() < members.len() {
         found.push(finding(
             "memberWithoutQueue",
-            FindingSeverity::Note,
+            ConsumerDiagnosisSeverity::Note,
             IDLE,
             [list(idle)],
         ));
@@ -264,10 +264,10 @@ fn unread(
 
 /// What one member cannot continue with.
 fn stuck(
-    evidence: &DiagnosisInput<'_>,
+    evidence: &ConsumerDiagnosisInput<'_>,
     client: &str,
     info: &ConsumerRunningInfo,
-    found: &mut Vec<DiagnosisFinding>,
+    found: &mut Vec<ConsumerDiagnosisFinding>,
 ) {
     let property = |name: &str| info.properties.get(name).map(String::as_str);
     if property("PROP_CONSUME_TYPE") != Some("CONSUME_PASSIVELY") {
@@ -317,9 +317,9 @@ fn stuck(
         if text.matches("{}").count() > values.len() {
             values.push((longest / 1000).to_string());
         }
-        found.push(DiagnosisFinding {
+        found.push(ConsumerDiagnosisFinding {
             reason,
-            level: FindingSeverity::Problem,
+            level: ConsumerDiagnosisSeverity::Problem,
             text,
             values,
         });
@@ -377,7 +377,7 @@ mod tests {
             .iter()
             .map(|(id, info)| ((*id).to_owned(), info.clone()))
             .collect();
-        let evidence = DiagnosisInput {
+        let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
             model: Some(MessageModel::Clustering),
             members: Some(&members),
@@ -413,7 +413,7 @@ mod tests {
 
     #[test]
     fn a_silent_broker_is_a_reason() {
-        let evidence = DiagnosisInput {
+        let evidence = ConsumerDiagnosisInput {
             now_ms: NOW,
             model: None,
             members: None,
@@ -487,7 +487,7 @@ mod tests {
                 tags_set: BTreeSet::from([tag.to_owned()]),
                 ..SubscriptionData::default()
             };
-            let evidence = DiagnosisInput {
+            let evidence = ConsumerDiagnosisInput {
                 now_ms: NOW,
                 model: None,
                 members: Some(&BTreeMap::from([("c".to_owned(), None)])),

@@ -1,7 +1,7 @@
 //! Errors of administrative requests.
 
 use config::properties;
-use protocol::{DecodeError, HeaderError, json, response_code};
+use protocol::{CustomHeaderError, DecodeError, json, response_code};
 use remoting::connection::InvokeError;
 use serde::Serialize;
 
@@ -28,7 +28,7 @@ pub enum AdminError {
     Header {
         address: String,
         #[source]
-        source: HeaderError,
+        source: CustomHeaderError,
     },
     #[error("response of {address}: {source}")]
     Body {
@@ -80,14 +80,14 @@ pub type Result<T> = std::result::Result<T, AdminError>;
 /// Brokers whose responses are missing in a result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct MissingBrokers {
+pub struct UnresponsiveBrokers {
     /// All of them.
     pub silent: Vec<String>,
     /// Those that refuse to answer, for example because the user has no permission.
     pub refused: Vec<String>,
 }
 
-impl MissingBrokers {
+impl UnresponsiveBrokers {
     /// Notes a broker without a usable response.
     pub fn add(&mut self, broker: &str, refused: bool) {
         self.silent.push(broker.to_owned());

@@ -6,10 +6,10 @@ use protocol::body::*;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, PagedTableSpec, request};
+use crate::client::{AdminClient, PagedMetadataTableSpec, request};
 use crate::error::Result;
 
-const GROUPS: PagedTableSpec = PagedTableSpec {
+const GROUPS: PagedMetadataTableSpec = PagedMetadataTableSpec {
     code: request_code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
     what: "the consumer groups",
     from: "groupSeq",

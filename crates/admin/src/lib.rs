@@ -39,18 +39,20 @@ mod search;
 mod topic;
 mod users;
 
-pub use self::broker::ReportedConfig;
+pub use self::broker::ReportedServerConfig;
 pub use self::client::AdminClient;
 pub use self::describe::{ConsumerRow, GroupDescription, GroupSnapshot};
-pub use self::diagnosis::{DIAGNOSIS_TEXTS, DiagnosisFinding, FindingSeverity};
-pub use self::error::{AdminError, MissingBrokers, Result};
+pub use self::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisSeverity, DIAGNOSIS_TEXTS};
+pub use self::error::{AdminError, Result, UnresponsiveBrokers};
 pub use self::message::{MAX_CONTENT, MessageExt, track_type};
 pub use self::names::*;
 pub use self::offset::{OffsetResetRow, OffsetResetTarget, QueueReset};
 pub use self::produce::{SendResult, publish_queues, send_to, unique_id};
 pub use self::progress::{ConsumeProgress, GroupSummary, QueueProgressRow};
 pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
-pub use self::runtime_info::{BrokerRuntimeInfo, DailyCounts};
-pub use self::search::{MessageSearch, SearchCriteria, SearchEnd, SearchLimits, SearchResults};
+pub use self::runtime_info::{BrokerRuntimeInfo, DailyMessageCounts};
+pub use self::search::{
+    MessageSearch, MessageSearchCriteria, MessageSearchResults, SearchEnd, SearchLimits,
+};
 pub use self::topic::{OrderConfUpdate, TopicChangeReport};
 pub use self::users::SignInOutcome;

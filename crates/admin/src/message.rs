@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use protocol::body::*;
 use protocol::compression::{DecompressError, decompress};
 use protocol::header::*;
-use protocol::message::{RecordView, property, records, sys_flag};
+use protocol::message::{MessageRecordView, property, records, sys_flag};
 use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::client::{AdminClient, header, request};
@@ -76,8 +76,8 @@ impl MessageExt {
     }
 }
 
-impl From<&RecordView<'_>> for MessageExt {
-    fn from(record: &RecordView<'_>) -> Self {
+impl From<&MessageRecordView<'_>> for MessageExt {
+    fn from(record: &MessageRecordView<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
             topic: text(record.topic),

@@ -6,7 +6,7 @@ use protocol::body::DataVersion;
 
 /// One page of a table, or the whole table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TablePage<T> {
+pub(super) struct MetadataTablePage<T> {
     /// The table's version when the broker made the page.
     pub(super) version: DataVersion,
     /// Rows by name.
@@ -18,7 +18,7 @@ pub(super) struct TablePage<T> {
 
 /// The pages that were read so far.
 #[derive(Debug)]
-pub(super) struct PageAssembler<T> {
+pub(super) struct MetadataPageAssembler<T> {
     version: Option<DataVersion>,
     rows: BTreeMap<String, T>,
     /// How often the table has changed during reading.
@@ -27,7 +27,7 @@ pub(super) struct PageAssembler<T> {
 
 /// The next step after a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PagingStep {
+pub(super) enum MetadataPagingStep {
     /// Read the page that begins with this row.
     From(usize),
     /// The table is complete.
@@ -39,7 +39,7 @@ pub(super) enum PagingStep {
 /// After this many changes during reading, the caller has to try again later.
 const MAX_RESTARTS: u32 = 5;
 
-impl<T> Default for PageAssembler<T> {
+impl<T> Default for MetadataPageAssembler<T> {
     fn default() -> Self {
         Self {
             version: None,
@@ -49,14 +49,14 @@ impl<T> Default for PageAssembler<T> {
     }
 }
 
-impl<T> PageAssembler<T> {
+impl<T> MetadataPageAssembler<T> {
     /// The version that the next page should have; `None` before the first page.
     pub(super) fn version(&self) -> Option<&DataVersion> {
         self.version.as_ref()
     }
 
     /// Adds a page.
-    pub(super) fn add(&mut self, page: TablePage<T>) -> PagingStep {
+    pub(super) fn add(&mut self, page: MetadataTablePage<T>) -> MetadataPagingStep {
         let whole = page.total.is_none();
         let none_left = page.rows.is_empty();
         if self.version.is_some_and(|version| version != page.version) {
@@ -65,18 +65,18 @@ impl<T> PageAssembler<T> {
             self.restarts += 1;
             if !whole {
                 return if self.restarts > MAX_RESTARTS {
-                    PagingStep::GiveUp
+                    MetadataPagingStep::GiveUp
                 } else {
-                    PagingStep::From(0)
+                    MetadataPagingStep::From(0)
                 };
             }
         }
         self.version = Some(page.version);
         self.rows.extend(page.rows);
         if whole || none_left || page.total.is_some_and(|total| self.rows.len() >= total) {
-            return PagingStep::Done;
+            return MetadataPagingStep::Done;
         }
-        PagingStep::From(self.rows.len())
+        MetadataPagingStep::From(self.rows.len())
     }
 
     /// The rows so far.
@@ -89,8 +89,8 @@ impl<T> PageAssembler<T> {
 mod tests {
     use super::*;
 
-    fn page(version: i64, names: &[&str], total: Option<usize>) -> TablePage<()> {
-        TablePage {
+    fn page(version: i64, names: &[&str], total: Option<usize>) -> MetadataTablePage<()> {
+        MetadataTablePage {
             version: DataVersion {
                 counter: version,
                 ..DataVersion::default()
@@ -102,25 +102,34 @@ mod tests {
 
     #[test]
     fn a_master_without_pages_sends_everything_at_once() {
-        let mut pages = PageAssembler::default();
-        assert_eq!(pages.add(page(1, &["a", "b"], None)), PagingStep::Done);
+        let mut pages = MetadataPageAssembler::default();
+        assert_eq!(
+            pages.add(page(1, &["a", "b"], None)),
+            MetadataPagingStep::Done
+        );
         assert_eq!(pages.into_rows().1.len(), 2);
     }
 
     #[test]
     fn pages_are_put_together_and_read_again_when_the_table_changes_between_two() {
-        let mut pages = PageAssembler::default();
+        let mut pages = MetadataPageAssembler::default();
         assert_eq!(
             pages.add(page(1, &["a", "b"], Some(3))),
-            PagingStep::From(2)
+            MetadataPagingStep::From(2)
         );
-        assert_eq!(pages.add(page(2, &["c"], Some(3))), PagingStep::From(0));
+        assert_eq!(
+            pages.add(page(2, &["c"], Some(3))),
+            MetadataPagingStep::From(0)
+        );
         assert_eq!(pages.version(), None);
         assert_eq!(
             pages.add(page(2, &["a", "c"], Some(3))),
-            PagingStep::From(2)
+            MetadataPagingStep::From(2)
         );
-        assert_eq!(pages.add(page(2, &["d"], Some(3))), PagingStep::Done);
+        assert_eq!(
+            pages.add(page(2, &["d"], Some(3))),
+            MetadataPagingStep::Done
+        );
         let (version, rows) = pages.into_rows();
         assert_eq!(version.counter, 2);
         assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["a", "c", "d"]);
@@ -128,18 +137,21 @@ mod tests {
 
     #[test]
     fn pages_end_although_the_total_is_never_reached_or_the_table_never_rests() {
-        let mut pages = PageAssembler::default();
-        assert_eq!(pages.add(page(1, &["a"], Some(3))), PagingStep::From(1));
-        assert_eq!(pages.add(page(1, &[], Some(3))), PagingStep::Done);
-        let mut pages = PageAssembler::default();
+        let mut pages = MetadataPageAssembler::default();
+        assert_eq!(
+            pages.add(page(1, &["a"], Some(3))),
+            MetadataPagingStep::From(1)
+        );
+        assert_eq!(pages.add(page(1, &[], Some(3))), MetadataPagingStep::Done);
+        let mut pages = MetadataPageAssembler::default();
         let mut version = 0;
         let end = loop {
             version += 1;
             match pages.add(page(version, &["a"], Some(2))) {
-                PagingStep::From(_) => assert!(version < 100),
+                MetadataPagingStep::From(_) => assert!(version < 100),
                 end => break end,
             }
         };
-        assert_eq!(end, PagingStep::GiveUp);
+        assert_eq!(end, MetadataPagingStep::GiveUp);
     }
 }

@@ -29,16 +29,16 @@ pub struct BrokerRuntimeInfo {
     /// When the oldest message was stored, in milliseconds; −1 if there is none.
     pub earliest_message_timestamp: Option<i64>,
     /// Stored messages.
-    pub put_counts: DailyCounts,
+    pub put_counts: DailyMessageCounts,
     /// Delivered messages.
-    pub get_counts: DailyCounts,
+    pub get_counts: DailyMessageCounts,
     /// The whole response, for tools that print it.
     pub raw: BTreeMap<String, String>,
 }
 
 /// Numbers of messages by day. They begin at 0 when the broker starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DailyCounts {
+pub struct DailyMessageCounts {
     /// Between the last two midnights.
     pub yesterday: Option<i64>,
     /// Since midnight.
@@ -67,7 +67,7 @@ impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
         let counts = |kind: &str| {
             let total = |at: &str| parse::<i64>(&raw, &format!("msg{kind}Total{at}"));
             let between = |from, to| total(to)?.checked_sub(total(from)?);
-            DailyCounts {
+            DailyMessageCounts {
                 yesterday: between("YesterdayMorning", "TodayMorning"),
                 today: between("TodayMorning", "TodayNow"),
             }

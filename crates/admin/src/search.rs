@@ -10,7 +10,7 @@ use protocol::message::{MessageId, property};
 use serde::Serialize;
 
 use crate::client::AdminClient;
-use crate::error::{AdminError, MissingBrokers, Result};
+use crate::error::{AdminError, Result, UnresponsiveBrokers};
 use crate::message::{MAX_CONTENT, MessageExt};
 use crate::names::{route_brokers, route_queues, select_broker_addr};
 
@@ -54,7 +54,7 @@ pub enum SearchEnd {
 
 /// What a search looks for.
 #[derive(Clone, Debug, Default)]
-pub struct SearchCriteria {
+pub struct MessageSearchCriteria {
     /// The tag of the messages; empty for any.
     pub tag: String,
     /// A part of the body, or a property as `name=value`.
@@ -67,7 +67,7 @@ pub struct SearchCriteria {
     pub skip: usize,
 }
 
-impl SearchCriteria {
+impl MessageSearchCriteria {
     fn matches(&self, message: &MessageExt) -> bool {
         let get = |name: &str| message.properties.get(name).map(String::as_str);
         if !self.tag.is_empty() && get(property::TAGS) != Some(&self.tag) {
@@ -90,7 +90,7 @@ impl SearchCriteria {
 /// What a search has found.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct SearchResults<T> {
+pub struct MessageSearchResults<T> {
     /// The newest come first.
     pub messages: Vec<T>,
     /// Messages that were read.
@@ -101,7 +101,7 @@ pub struct SearchResults<T> {
     pub next: Option<(i64, usize)>,
     /// Brokers whose messages may be missing.
     #[serde(flatten)]
-    pub missing: MissingBrokers,
+    pub missing: UnresponsiveBrokers,
 }
 
 /// Reads one queue from its end to its beginning.
@@ -120,7 +120,7 @@ impl ReverseQueueCursor {
         admin: &AdminClient,
         address: &str,
         queue: &MessageQueue,
-        wanted: &SearchCriteria,
+        wanted: &MessageSearchCriteria,
         batch: i64,
     ) -> Result<Self> {
         let (topic, id) = (&queue.topic, queue.queue_id);
@@ -186,7 +186,7 @@ impl ReverseQueueCursor {
 
 /// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
 pub struct MessageSearch<T> {
-    wanted: SearchCriteria,
+    wanted: MessageSearchCriteria,
     limits: SearchLimits,
     row: fn(&str, &MessageExt) -> T,
     began: Instant,
@@ -194,7 +194,7 @@ pub struct MessageSearch<T> {
     /// When the message was stored that was read last, and how many of this millisecond were read.
     last: (i64, usize),
     /// The results so far.
-    pub found: SearchResults<T>,
+    pub found: MessageSearchResults<T>,
 }
 
 impl<T: Default> MessageSearch<T> {
@@ -204,7 +204,7 @@ impl<T: Default> MessageSearch<T> {
         admin: &AdminClient,
         route: &TopicRouteData,
         topic: &str,
-        wanted: SearchCriteria,
+        wanted: MessageSearchCriteria,
         limits: SearchLimits,
         row: fn(&str, &MessageExt) -> T,
     ) -> Self {
@@ -215,7 +215,7 @@ impl<T: Default> MessageSearch<T> {
         let opened = queues
             .iter()
             .map(|(queue, address)| ReverseQueueCursor::new(admin, address, queue, &wanted, batch));
-        let mut found = SearchResults::default();
+        let mut found = MessageSearchResults::default();
         let mut cursors = Vec::new();
         for ((queue, _), cursor) in queues.iter().zip(join_all(opened).await) {
             match cursor {
@@ -258,7 +258,7 @@ impl<T: Default> MessageSearch<T> {
     }
 
     /// Searches to the end.
-    pub async fn finish(mut self, admin: &AdminClient) -> SearchResults<T> {
+    pub async fn finish(mut self, admin: &AdminClient) -> MessageSearchResults<T> {
         while self.advance(admin).await {}
         self.found
     }
@@ -368,7 +368,7 @@ impl AdminClient {
         id: &str,
         most: usize,
         row: fn(&str, &MessageExt) -> T,
-    ) -> SearchResults<T> {
+    ) -> MessageSearchResults<T> {
         let max = i32::try_from(most).unwrap_or(i32::MAX);
         let responses = join_all(route.broker_datas.iter().map(|broker| async move {
             let only = TopicRouteData {
@@ -381,7 +381,7 @@ impl AdminClient {
             Ok::<_, AdminError>(found)
         }))
         .await;
-        let (mut results, mut sorted) = (SearchResults::default(), BTreeMap::new());
+        let (mut results, mut sorted) = (MessageSearchResults::default(), BTreeMap::new());
         for (broker, response) in route.broker_datas.iter().zip(responses) {
             let name = &broker.broker_name;
             match response {

@@ -6,10 +6,10 @@ use protocol::constants::ORDER_TOPIC_CONFIG;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, PagedTableSpec, request};
+use crate::client::{AdminClient, PagedMetadataTableSpec, request};
 use crate::error::Result;
 
-const TOPICS: PagedTableSpec = PagedTableSpec {
+const TOPICS: PagedMetadataTableSpec = PagedMetadataTableSpec {
     code: request_code::GET_ALL_TOPIC_CONFIG,
     what: "the topics",
     from: "topicSeq",

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::key::{ConfigKey, ConfigValue, KeyMutability, Redacted, keys};
+use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, Redacted, keys};
 use crate::properties::{self, Properties};
 
 const MAX_I32: i64 = i32::MAX as i64;
@@ -775,7 +775,7 @@ pub enum ConfigError {
     },
     /// An unknown key, if unknown keys are errors.
     #[error("{0}")]
-    Unknown(ConfigWarning),
+    Unknown(BrokerConfigWarning),
     /// The value has the right type but cannot be used.
     #[error("{key}={value}: {reason}")]
     Refused {
@@ -790,7 +790,7 @@ pub enum ConfigError {
 
 /// Something in the configuration that the user should check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigWarning {
+pub struct BrokerConfigWarning {
     /// The place where it was set.
     pub from: ConfigSource,
     /// The key as it was written.
@@ -801,7 +801,7 @@ pub struct ConfigWarning {
     pub instead: Option<String>,
 }
 
-impl fmt::Display for ConfigWarning {
+impl fmt::Display for BrokerConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(instead) = &self.instead {
             return write!(f, "{}: {instead}", self.from);
@@ -816,7 +816,7 @@ impl fmt::Display for ConfigWarning {
 
 /// The result of setting one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SetKeyOutcome {
+pub enum SetConfigKeyOutcome {
     /// The key was set. Contains its name.
     Set(&'static str),
     /// Upstream knows the key, but it has no effect here.
@@ -892,14 +892,14 @@ impl BrokerConfig {
         from: ConfigSource,
         name: &str,
         value: &str,
-    ) -> Result<SetKeyOutcome, ConfigError> {
+    ) -> Result<SetConfigKeyOutcome, ConfigError> {
         let Some(key) = find_key(name) else {
             if let Some((key, harmless, reason)) =
                 UNSUPPORTED_KEYS.iter().find(|(k, ..)| *k == name)
             {
                 let value = value.trim();
                 if value.is_empty() || value.eq_ignore_ascii_case(harmless) {
-                    return Ok(SetKeyOutcome::NotApplicable);
+                    return Ok(SetConfigKeyOutcome::NotApplicable);
                 }
                 return Err(ConfigError::Refused {
                     key,
@@ -909,13 +909,13 @@ impl BrokerConfig {
             }
             let known = NOT_APPLICABLE.iter().any(|(k, _)| *k == name) || TUNING.contains(&name);
             return Ok(if known {
-                SetKeyOutcome::NotApplicable
+                SetConfigKeyOutcome::NotApplicable
             } else {
-                SetKeyOutcome::Unknown
+                SetConfigKeyOutcome::Unknown
             });
         };
         if (key.set)(self, value.trim()) {
-            Ok(SetKeyOutcome::Set(key.name))
+            Ok(SetConfigKeyOutcome::Set(key.name))
         } else {
             Err(ConfigError::Value {
                 from,
@@ -935,7 +935,7 @@ impl BrokerConfig {
         &mut self,
         path: &Path,
         bytes: &[u8],
-    ) -> Result<Vec<ConfigWarning>, ConfigError> {
+    ) -> Result<Vec<BrokerConfigWarning>, ConfigError> {
         let properties = Properties::parse(bytes).map_err(|source| ConfigError::Syntax {
             path: path.to_owned(),
             source,
@@ -957,7 +957,7 @@ impl BrokerConfig {
                 let instead = format!(
                     "{key}={value}: expected {expected}; {used} is used, as in Apache RocketMQ"
                 );
-                warnings.push(ConfigWarning {
+                warnings.push(BrokerConfigWarning {
                     from,
                     key: key.clone(),
                     nearest: None,
@@ -965,12 +965,12 @@ impl BrokerConfig {
                 });
                 continue;
             }
-            if applied? == SetKeyOutcome::Unknown {
+            if applied? == SetConfigKeyOutcome::Unknown {
                 let known = KEYS
                     .iter()
                     .map(|k| k.name)
                     .chain(NOT_APPLICABLE.iter().map(|(k, _)| *k));
-                warnings.push(ConfigWarning {
+                warnings.push(BrokerConfigWarning {
                     from,
                     key: property.key.clone(),
                     nearest: properties::suggest_key(&property.key, known),

@@ -9,7 +9,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use crate::system_properties::{self, SystemProperties};
+use crate::system_properties::{self, JvmSystemProperties};
 
 /// The arguments for the program's own options, and warnings for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct LauncherArgs {
     /// A sentence for each argument without effect.
     pub warnings: Vec<String>,
     /// The `-D` options of the environment and of the command line, which wins.
-    pub properties: SystemProperties,
+    pub properties: JvmSystemProperties,
     /// Whether upstream would run its proxy.
     pub has_proxy: bool,
     /// The file of that proxy, if an option names one.
@@ -57,7 +57,7 @@ pub fn read(
     words: impl IntoIterator<Item = OsString>,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<LauncherArgs, system_properties::JvmOptionsError> {
-    let (properties, warnings) = SystemProperties::from_environment(&variable)?;
+    let (properties, warnings) = JvmSystemProperties::from_environment(&variable)?;
     let mut line = LauncherArgs {
         properties,
         warnings,

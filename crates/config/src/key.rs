@@ -135,7 +135,7 @@ impl ConfigValue for Redacted {
 
 /// When a new value takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyMutability {
+pub enum ConfigKeyMutability {
     /// After a restart, because the key is read only at the start.
     AtStart,
     /// At once; a request can change it.
@@ -152,7 +152,7 @@ pub struct ConfigKey<C> {
     /// A description of valid values.
     pub expected: &'static str,
     /// When a new value takes effect.
-    pub change: KeyMutability,
+    pub change: ConfigKeyMutability,
     /// Shown by `-m`.
     pub important: bool,
     /// What the key does.
@@ -189,7 +189,7 @@ macro_rules! keys {
             name: $name,
             type_name: <$type as ConfigValue>::TYPE,
             expected: <$type as ConfigValue>::EXPECTED,
-            change: KeyMutability::$change,
+            change: ConfigKeyMutability::$change,
             important: false $(|| keys!(@$important))?,
             meaning: $meaning,
             range: keys!(@range $($range)?),

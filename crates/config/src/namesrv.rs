@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::key::{ConfigKey, ConfigValue, KeyMutability, keys};
+use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, keys};
 use crate::properties::{self, Properties};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many
@@ -126,9 +126,9 @@ fn home() -> PathBuf {
 
 /// A problem with one key that does not prevent the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigWarning(String);
+pub struct NamesrvConfigWarning(String);
 
-impl fmt::Display for ConfigWarning {
+impl fmt::Display for NamesrvConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -203,7 +203,7 @@ impl NamesrvConfig {
     pub fn load(
         file: Option<&Path>,
         environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Self, Vec<ConfigWarning>), NamesrvConfigError> {
+    ) -> Result<(Self, Vec<NamesrvConfigWarning>), NamesrvConfigError> {
         let mut config = Self::default();
         let mut warnings = Vec::new();
         let mut http_port_is_written = false;
@@ -233,7 +233,7 @@ impl NamesrvConfig {
                     // Upstream keeps the default silently (`MixAll.properties2Object`), and
                     // existing files contain such values.
                     Err(source) if source.expected == <u64 as ConfigValue>::EXPECTED => {
-                        warnings.push(ConfigWarning(format!(
+                        warnings.push(NamesrvConfigWarning(format!(
                             "{}, line {}: {source}; the default is used, as in Apache RocketMQ",
                             path.display(),
                             property.line
@@ -279,7 +279,7 @@ impl NamesrvConfig {
     pub fn updated(
         &self,
         properties: &Properties,
-    ) -> Result<(Self, Vec<ConfigWarning>), ConfigUpdateError> {
+    ) -> Result<(Self, Vec<NamesrvConfigWarning>), ConfigUpdateError> {
         let mut next = self.clone();
         let mut warnings = Vec::new();
         for property in properties.iter() {
@@ -293,7 +293,7 @@ impl NamesrvConfig {
                 warnings.push(unknown_key(key, ""));
             }
             if find_key(key).is_some_and(|key| {
-                key.change == KeyMutability::AtStart && key.value(self) != key.value(&next)
+                key.change == ConfigKeyMutability::AtStart && key.value(self) != key.value(&next)
             }) {
                 return Err(ConfigUpdateError::Static(key.to_owned()));
             }
@@ -310,8 +310,8 @@ impl NamesrvConfig {
         for key in KEYS {
             let change = match key.change {
                 _ if NOT_UPDATABLE.contains(&key.name) => "never",
-                KeyMutability::AtStart => "after a restart",
-                KeyMutability::Dynamic => "at once",
+                ConfigKeyMutability::AtStart => "after a restart",
+                ConfigKeyMutability::Dynamic => "at once",
             };
             let _ = writeln!(out, "| {} | {change} | {} |", key.name, key.meaning);
         }
@@ -331,8 +331,8 @@ impl NamesrvConfig {
     }
 }
 
-fn unknown_key(key: &str, place: &str) -> ConfigWarning {
-    ConfigWarning(
+fn unknown_key(key: &str, place: &str) -> NamesrvConfigWarning {
+    NamesrvConfigWarning(
         match properties::suggest_key(key, KEYS.iter().map(|key| key.name)) {
             Some(near) => format!("{place}unknown key `{key}` is ignored; did you mean `{near}`?"),
             None => format!("{place}unknown key `{key}` is ignored"),
@@ -347,7 +347,7 @@ mod tests {
     fn load(
         text: &str,
         environment: &[(&str, &str)],
-    ) -> Result<(NamesrvConfig, Vec<ConfigWarning>), NamesrvConfigError> {
+    ) -> Result<(NamesrvConfig, Vec<NamesrvConfigWarning>), NamesrvConfigError> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("namesrv.conf");
         std::fs::write(&path, text).unwrap();

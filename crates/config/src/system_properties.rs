@@ -58,9 +58,9 @@ pub enum JvmOptionsError {
 
 /// The system properties that have a meaning here.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct SystemProperties(BTreeMap<String, String>);
+pub struct JvmSystemProperties(BTreeMap<String, String>);
 
-impl SystemProperties {
+impl JvmSystemProperties {
     /// Reads the [`VARIABLES`]. Also returns a warning for each one that has options without
     /// effect.
     ///
@@ -185,9 +185,9 @@ mod tests {
 
     fn read(
         variables: &[(&str, &str)],
-    ) -> Result<(SystemProperties, Vec<String>), JvmOptionsError> {
+    ) -> Result<(JvmSystemProperties, Vec<String>), JvmOptionsError> {
         let variables = BTreeMap::from_iter(variables.iter().copied());
-        SystemProperties::from_environment(|name| {
+        JvmSystemProperties::from_environment(|name| {
             variables.get(name).map(|text| (*text).to_owned())
         })
     }

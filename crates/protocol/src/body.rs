@@ -200,7 +200,7 @@ impl MessageQueue {
 }
 
 /// A map with message queues as keys. In JSON the keys are objects, or strings that contain an
-/// object, see [`json::QueueKeyStyle`].
+/// object, see [`json::JsonQueueKeyStyle`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageQueueMap<V>(pub BTreeMap<MessageQueue, V>);
 

@@ -6,12 +6,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::ext::{ExtFields, HeaderError, from_fields, parse_bool, to_fields};
+use super::ext::{CustomHeaderError, ExtFields, from_fields, parse_bool, to_fields};
 use super::frame::{
-    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, FrameWriter, MAX_BODY,
+    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, MAX_BODY, RemotingFrameWriter,
     SerializeType, split_frame,
 };
-use super::{HeaderView, LanguageCode, VERSION, response_code};
+use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
 /// The parts of a request that its response must repeat.
 pub trait ReplyTarget {
@@ -39,7 +39,7 @@ impl ReplyTarget for RemotingCommand {
 
 /// These parts alone, for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplyKey {
+pub struct DetachedReplyTarget {
     /// Request id within a connection, which the response repeats.
     pub opaque: i32,
     /// Header format of the request, which the response uses too.
@@ -48,7 +48,7 @@ pub struct ReplyKey {
     pub oneway: bool,
 }
 
-impl ReplyTarget for ReplyKey {
+impl ReplyTarget for DetachedReplyTarget {
     fn opaque(&self) -> i32 {
         self.opaque
     }
@@ -170,7 +170,7 @@ impl RemotingCommand {
     /// see [`super::json::to_vec`].
     #[must_use]
     pub fn json_body<T: Serialize>(self, body: &T) -> Self {
-        let text = super::json::to_vec(body, super::json::QueueKeyStyle::Escaped);
+        let text = super::json::to_vec(body, super::json::JsonQueueKeyStyle::Escaped);
         self.with_body(text)
     }
 
@@ -228,7 +228,7 @@ impl RemotingCommand {
     /// # Errors
     ///
     /// If a required field is missing or a value does not fit its type.
-    pub fn header<H: DeserializeOwned>(&self) -> Result<H, HeaderError> {
+    pub fn header<H: DeserializeOwned>(&self) -> Result<H, CustomHeaderError> {
         from_fields(
             self.ext_fields
                 .iter()
@@ -253,7 +253,7 @@ impl RemotingCommand {
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let (serialize_type, header, body) = split_frame(frame)?;
         let mut strict = Vec::new();
-        let view = HeaderView::parse_dialect(serialize_type, header, &mut strict)?;
+        let view = RemotingHeaderView::parse_dialect(serialize_type, header, &mut strict)?;
         Ok(Self::from_view(
             &view,
             serialize_type,
@@ -262,7 +262,11 @@ impl RemotingCommand {
     }
 
     /// Copies a borrowed header into an owned command.
-    pub fn from_view(view: &HeaderView<'_>, serialize_type: SerializeType, body: Bytes) -> Self {
+    pub fn from_view(
+        view: &RemotingHeaderView<'_>,
+        serialize_type: SerializeType,
+        body: Bytes,
+    ) -> Self {
         Self {
             code: view.code,
             language: view.language,
@@ -318,7 +322,7 @@ impl RemotingCommand {
 
     /// Appends the frame without its body, but with the length fields of the whole.
     pub fn encode_head(&self, out: &mut BytesMut) {
-        let mut frame = FrameWriter::begin(
+        let mut frame = RemotingFrameWriter::begin(
             out,
             self.effective_serialize_type(),
             &FixedHeaderFields {

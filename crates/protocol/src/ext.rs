@@ -13,7 +13,7 @@ pub type ExtFields = BTreeMap<String, String>;
 
 /// A header lacks a field or has an invalid one. The text is sent to the client as a remark.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HeaderError {
+pub enum CustomHeaderError {
     /// A required field is absent.
     #[error("the custom field <{field}> is null")]
     Missing {
@@ -33,7 +33,7 @@ pub enum HeaderError {
     Malformed(String),
 }
 
-impl HeaderError {
+impl CustomHeaderError {
     /// The error for a required field that is absent.
     pub fn missing(field: &str) -> Self {
         Self::Missing {
@@ -42,7 +42,7 @@ impl HeaderError {
     }
 }
 
-impl de::Error for HeaderError {
+impl de::Error for CustomHeaderError {
     fn custom<T: std::fmt::Display>(message: T) -> Self {
         Self::Malformed(message.to_string())
     }
@@ -120,23 +120,23 @@ pub fn to_fields<H: Serialize>(header: &H) -> ExtFields {
 /// If a required field is missing or a value does not fit its type.
 pub fn from_fields<'a, H: DeserializeOwned>(
     fields: impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)>,
-) -> Result<H, HeaderError> {
+) -> Result<H, CustomHeaderError> {
     // If a name occurs twice, the last value counts, as in a Java map.
     let fields: BTreeMap<_, _> = fields.collect();
     H::deserialize(MapDeserializer::new(fields.into_iter().map(
         |(field, value)| {
-            let value = FieldValue {
+            let value = ExtFieldValue {
                 field: field.clone(),
                 value,
             };
-            (FieldName(field), value)
+            (ExtFieldName(field), value)
         },
     )))
 }
 
-struct FieldName<'a>(Cow<'a, str>);
+struct ExtFieldName<'a>(Cow<'a, str>);
 
-impl<'de> IntoDeserializer<'de, HeaderError> for FieldName<'_> {
+impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldName<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -144,10 +144,10 @@ impl<'de> IntoDeserializer<'de, HeaderError> for FieldName<'_> {
     }
 }
 
-impl<'de> de::Deserializer<'de> for FieldName<'_> {
-    type Error = HeaderError;
+impl<'de> de::Deserializer<'de> for ExtFieldName<'_> {
+    type Error = CustomHeaderError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, HeaderError> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {
         visitor.visit_str(&self.0)
     }
 
@@ -157,27 +157,27 @@ impl<'de> de::Deserializer<'de> for FieldName<'_> {
     }
 }
 
-struct FieldValue<'a> {
+struct ExtFieldValue<'a> {
     field: Cow<'a, str>,
     value: Cow<'a, str>,
 }
 
-impl FieldValue<'_> {
-    fn invalid(&self) -> HeaderError {
-        HeaderError::Invalid {
+impl ExtFieldValue<'_> {
+    fn invalid(&self) -> CustomHeaderError {
+        CustomHeaderError::Invalid {
             field: self.field.clone().into_owned(),
             value: self.value.clone().into_owned(),
         }
     }
 
-    fn int<T: TryFrom<i64>>(&self) -> Result<T, HeaderError> {
+    fn int<T: TryFrom<i64>>(&self) -> Result<T, CustomHeaderError> {
         parse_int(self.value.as_bytes())
             .and_then(|number| T::try_from(number).ok())
             .ok_or_else(|| self.invalid())
     }
 }
 
-impl<'de> IntoDeserializer<'de, HeaderError> for FieldValue<'_> {
+impl<'de> IntoDeserializer<'de, CustomHeaderError> for ExtFieldValue<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -187,31 +187,34 @@ impl<'de> IntoDeserializer<'de, HeaderError> for FieldValue<'_> {
 
 macro_rules! ints {
     ($($method:ident $visit:ident),*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, HeaderError> {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {
             visitor.$visit(self.int()?)
         })*
     };
 }
 
-impl<'de> de::Deserializer<'de> for FieldValue<'_> {
-    type Error = HeaderError;
+impl<'de> de::Deserializer<'de> for ExtFieldValue<'_> {
+    type Error = CustomHeaderError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, HeaderError> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {
         visitor.visit_string(self.value.into_owned())
     }
 
     ints! { deserialize_i32 visit_i32, deserialize_i64 visit_i64, deserialize_u32 visit_u32, deserialize_u64 visit_u64 }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, HeaderError> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {
         visitor.visit_bool(parse_bool(self.value.as_bytes()))
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, HeaderError> {
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CustomHeaderError> {
         let number = self.value.trim().parse().map_err(|_| self.invalid())?;
         visitor.visit_f64(number)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, HeaderError> {
+    fn deserialize_option<V: Visitor<'de>>(
+        self,
+        visitor: V,
+    ) -> Result<V::Value, CustomHeaderError> {
         visitor.visit_some(self)
     }
 

@@ -152,7 +152,7 @@ pub(super) fn put_int(out: &mut BytesMut, number: impl itoa::Integer) {
 
 /// Writes the header of one frame, field by field and in either format. The caller decides the
 /// order.
-pub(super) struct FrameWriter<'o> {
+pub(super) struct RemotingFrameWriter<'o> {
     out: &'o mut BytesMut,
     start: usize,
     serialize_type: SerializeType,
@@ -170,7 +170,7 @@ pub(super) struct FixedHeaderFields<'a> {
     pub remark: Option<&'a str>,
 }
 
-impl<'o> FrameWriter<'o> {
+impl<'o> RemotingFrameWriter<'o> {
     pub(super) fn begin(
         out: &'o mut BytesMut,
         serialize_type: SerializeType,
@@ -207,7 +207,7 @@ impl<'o> FrameWriter<'o> {
             }
         }
         let ext_start = out.len();
-        FrameWriter {
+        RemotingFrameWriter {
             out,
             start,
             serialize_type,

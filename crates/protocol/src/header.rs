@@ -157,7 +157,7 @@ headers! {
         expression_type: Option<String>,
         /// Size limit for the returned messages; older clients send none.
         max_msg_bytes: Option<i32>,
-        /// Number of upstream's `RequestSource`, set by a proxy.
+        /// Number of upstream's `BenchRequestSource`, set by a proxy.
         request_source: Option<i32>,
         /// The client for which a proxy pulls (upstream's spelling).
         proxy_froward_client_id: Option<String>,

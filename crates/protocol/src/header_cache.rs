@@ -6,7 +6,7 @@
 
 use std::num::NonZeroU32;
 
-use super::header_view::{HeaderIndex, HeaderView, is_quoted};
+use super::header_view::{JsonHeaderFieldIndex, RemotingHeaderView, is_quoted};
 use super::send_cache::CachedSendHeader;
 use super::{DecodeError, SerializeType};
 
@@ -22,24 +22,24 @@ const MAX_RELEARN_INTERVAL: u32 = 1024;
 
 /// The last headers of one connection.
 #[derive(Debug, Default)]
-pub struct HeaderCache {
-    known: [CachedHeader; CACHE_CAPACITY],
+pub struct RemotingHeaderCache {
+    known: [CachedRemotingHeader; CACHE_CAPACITY],
     /// Positions of the fields in the last parsed header.
-    index: HeaderIndex,
+    index: JsonHeaderFieldIndex,
     /// How many sends were learned.
     learned: u32,
 }
 
 /// A parsed header, and which bytes of it may change.
 #[derive(Debug, Default)]
-struct CachedHeader {
+struct CachedRemotingHeader {
     /// Empty until the same length occurs twice, because many connections send only one request.
     header: Vec<u8>,
     /// 0xFF for each byte that must be equal, 0 for the others.
     fixed: Vec<u8>,
-    index: HeaderIndex,
+    index: JsonHeaderFieldIndex,
     /// The parts that do not change.
-    view: Option<HeaderView<'static>>,
+    view: Option<RemotingHeaderView<'static>>,
     /// Length of the last header that was parsed and not remembered.
     missed: usize,
     /// `header`, if it is a send.
@@ -50,8 +50,8 @@ struct CachedHeader {
     patience: u32,
 }
 
-impl HeaderCache {
-    /// Returns the same as [`HeaderView::parse_dialect`].
+impl RemotingHeaderCache {
+    /// Returns the same as [`RemotingHeaderView::parse_dialect`].
     ///
     /// # Errors
     ///
@@ -61,9 +61,9 @@ impl HeaderCache {
         serialize_type: SerializeType,
         header: &'a [u8],
         strict: &'a mut Vec<u8>,
-    ) -> Result<HeaderView<'a>, DecodeError> {
+    ) -> Result<RemotingHeaderView<'a>, DecodeError> {
         if serialize_type != SerializeType::Json {
-            return HeaderView::parse_dialect(serialize_type, header, strict);
+            return RemotingHeaderView::parse_dialect(serialize_type, header, strict);
         }
         let slot = header.len() % CACHE_CAPACITY;
         let known = &mut self.known[slot];
@@ -90,8 +90,8 @@ impl HeaderCache {
             }
             return Ok(view.indexed(header, &known.index));
         }
-        let Ok(view) = HeaderView::parse_json(header, &mut self.index) else {
-            return HeaderView::parse_dialect(serialize_type, header, strict);
+        let Ok(view) = RemotingHeaderView::parse_json(header, &mut self.index) else {
+            return RemotingHeaderView::parse_dialect(serialize_type, header, strict);
         };
         if header.len() <= MAX_CACHED_HEADER_LEN {
             if known.missed == header.len() {
@@ -112,7 +112,7 @@ fn next_layout(learned: &mut u32, slot: usize) -> Option<NonZeroU32> {
     NonZeroU32::new(learned.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
 }
 
-impl CachedHeader {
+impl CachedRemotingHeader {
     /// Whether a header that has the structure of the known send, but does not repeat it, should
     /// take its place. A client whose sends always differ is asked less and less often.
     fn should_relearn(&mut self) -> bool {
@@ -129,7 +129,7 @@ impl CachedHeader {
     }
 
     /// Learns a send with the structure of the remembered header. It takes its place.
-    fn learn(&mut self, header: &[u8], view: &HeaderView<'_>, layout: Option<NonZeroU32>) {
+    fn learn(&mut self, header: &[u8], view: &RemotingHeaderView<'_>, layout: Option<NonZeroU32>) {
         self.send = None;
         let (Some(layout), Some(fields)) = (layout, self.index.fields()) else {
             return;
@@ -142,7 +142,7 @@ impl CachedHeader {
     }
 
     /// The view of a header with the same structure, without its ext fields.
-    fn view_of(&self, header: &[u8]) -> Option<HeaderView<'static>> {
+    fn view_of(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         if header.len() != self.header.len() {
             return None;
         }
@@ -160,7 +160,7 @@ impl CachedHeader {
     }
 
     /// The remembered view with the number of this request.
-    fn view_with_opaque(&self, header: &[u8]) -> Option<HeaderView<'static>> {
+    fn view_with_opaque(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         let mut opaque = 0;
         for byte in &header[self.index.opaque.range()] {
             let digit = byte.wrapping_sub(b'0');
@@ -174,7 +174,12 @@ impl CachedHeader {
         Some(view)
     }
 
-    fn remember(&mut self, header: &[u8], view: &HeaderView<'_>, index: &HeaderIndex) {
+    fn remember(
+        &mut self,
+        header: &[u8],
+        view: &RemotingHeaderView<'_>,
+        index: &JsonHeaderFieldIndex,
+    ) {
         *self = Self {
             patience: 1,
             ..Self::default()
@@ -214,7 +219,7 @@ mod tests {
 
     const JSON: SerializeType = SerializeType::Json;
 
-    fn command(view: &HeaderView<'_>) -> RemotingCommand {
+    fn command(view: &RemotingHeaderView<'_>) -> RemotingCommand {
         RemotingCommand::from_view(view, JSON, Bytes::new())
     }
 
@@ -226,14 +231,14 @@ mod tests {
 
     fn read_alone(header: &str) -> Result<RemotingCommand, DecodeError> {
         let mut strict = Vec::new();
-        let read = HeaderView::parse_dialect(JSON, header.as_bytes(), &mut strict);
+        let read = RemotingHeaderView::parse_dialect(JSON, header.as_bytes(), &mut strict);
         read.map(|view| command(&view))
     }
 
     /// Parses two headers on one connection. Returns the result for the second, and whether it was
     /// remembered.
     fn read_after(first: &str, second: &str) -> (Result<RemotingCommand, DecodeError>, bool) {
-        let mut memory = HeaderCache::default();
+        let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
         for _ in 0..2 {
             let known = memory.parse(JSON, first.as_bytes(), &mut strict);
@@ -272,7 +277,7 @@ mod tests {
 
     #[test]
     fn who_asks_once_leaves_nothing_behind() {
-        let mut memory = HeaderCache::default();
+        let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
         for digits in 1..9 {
             let header = send(&"7".repeat(digits), "0", "");
@@ -283,7 +288,7 @@ mod tests {
     }
 
     /// Everything that the broker reads of a send.
-    fn sent(view: &HeaderView<'_>) -> String {
+    fn sent(view: &RemotingHeaderView<'_>) -> String {
         let send = match SendHeader::parse(view) {
             Ok(send) => send,
             Err(error) => return error.to_string(),
@@ -300,7 +305,7 @@ mod tests {
     /// Parses a header on a connection that has learned others. Returns what is read of it, and the
     /// number of its properties.
     fn repeat(first: &[String], second: &str) -> (String, Option<NonZeroU32>) {
-        let mut memory = HeaderCache::default();
+        let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
         for header in first {
             let known = memory.parse(JSON, header.as_bytes(), &mut strict);
@@ -318,7 +323,7 @@ mod tests {
 
     fn sent_alone(header: &str) -> String {
         let mut strict = Vec::new();
-        let view = HeaderView::parse_dialect(JSON, header.as_bytes(), &mut strict);
+        let view = RemotingHeaderView::parse_dialect(JSON, header.as_bytes(), &mut strict);
         view.map_or("no header".to_owned(), |view| sent(&view))
     }
 

@@ -1,5 +1,5 @@
-//! Reads a header without building a map: [`HeaderView`] borrows the frame and iterates over the
-//! ext fields in place.
+//! Reads a header without building a map: [`RemotingHeaderView`] borrows the frame and iterates
+//! over the ext fields in place.
 //!
 //! It allocates memory only if a JSON string has escapes. It accepts the same headers as upstream's
 //! decoder: unknown keys, numbers and booleans as ext values, any order, white space, `null`, and
@@ -11,31 +11,31 @@ use std::ops::Range;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::ext::{ExtFields, HeaderError, from_fields, parse_int};
+use super::ext::{CustomHeaderError, ExtFields, from_fields, parse_int};
 use super::frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, SerializeType};
 use super::send_cache::RepeatedSendHeader;
-use super::text::{RawText, find_quote_or_backslash};
+use super::text::{EscapedHeaderText, find_quote_or_backslash};
 use super::{LanguageCode, json};
 
 /// Size of a binary header without remark and ext fields.
 const BINARY_FIXED: usize = 21;
 
-/// Number of fields in an [`HeaderIndex`]. A send has 14.
+/// Number of fields in an [`JsonHeaderFieldIndex`]. A send has 14.
 const MAX_INDEXED_FIELDS: usize = 16;
 
-/// Longest header for an [`HeaderIndex`].
+/// Longest header for an [`JsonHeaderFieldIndex`].
 const MAX_INDEXED_HEADER_LEN: usize = i16::MAX as usize;
 
 /// Position of a text in the header, and whether it has escapes. Valid only for headers of at most
 /// [`MAX_INDEXED_HEADER_LEN`] bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct TextSpan {
+pub(super) struct HeaderTextSpan {
     start: u16,
     /// The highest bit says whether the text has escapes.
     len: u16,
 }
 
-impl TextSpan {
+impl HeaderTextSpan {
     const ESCAPED: u16 = 1 << 15;
 
     #[inline]
@@ -51,15 +51,15 @@ impl TextSpan {
         Self::new(start, end, false)
     }
 
-    fn of(text: RawText<'_>, end: usize) -> Self {
+    fn of(text: EscapedHeaderText<'_>, end: usize) -> Self {
         Self::new(end - text.bytes.len(), end, text.escaped)
     }
 
     #[inline]
-    pub(super) fn text<'a>(&self, header: &'a [u8]) -> Option<RawText<'a>> {
+    pub(super) fn text<'a>(&self, header: &'a [u8]) -> Option<EscapedHeaderText<'a>> {
         let start = usize::from(self.start);
         let bytes = header.get(start..start + usize::from(self.len & !Self::ESCAPED))?;
-        Some(RawText::new(bytes, self.len & Self::ESCAPED != 0))
+        Some(EscapedHeaderText::new(bytes, self.len & Self::ESCAPED != 0))
     }
 
     pub(super) fn range(self) -> Range<usize> {
@@ -70,24 +70,24 @@ impl TextSpan {
 
 /// Whether quotes stand around a value, so that it ends there and not where its digits or letters
 /// end.
-pub(super) fn is_quoted(header: &[u8], value: TextSpan) -> bool {
+pub(super) fn is_quoted(header: &[u8], value: HeaderTextSpan) -> bool {
     let value = value.range();
     header[..value.start].ends_with(b"\"") && header[value.end..].starts_with(b"\"")
 }
 
 /// Positions of everything in a JSON header that can change between two requests of a client.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct HeaderIndex {
-    fields: [[TextSpan; 2]; MAX_INDEXED_FIELDS],
+pub(super) struct JsonHeaderFieldIndex {
+    fields: [[HeaderTextSpan; 2]; MAX_INDEXED_FIELDS],
     /// Number of fields. If it is higher than [`MAX_INDEXED_FIELDS`], the index cannot be used.
     used: usize,
     /// The opaque.
-    pub(super) opaque: TextSpan,
+    pub(super) opaque: HeaderTextSpan,
 }
 
-impl HeaderIndex {
+impl JsonHeaderFieldIndex {
     /// Keys and values of all ext fields; `None` if there are too many.
-    pub(super) fn fields(&self) -> Option<&[[TextSpan; 2]]> {
+    pub(super) fn fields(&self) -> Option<&[[HeaderTextSpan; 2]]> {
         self.fields.get(..self.used)
     }
 }
@@ -97,17 +97,17 @@ enum ExtFieldsSource<'a> {
     /// The whole header, and the positions of keys and values in it.
     Indexed {
         header: &'a [u8],
-        fields: &'a [[TextSpan; 2]],
+        fields: &'a [[HeaderTextSpan; 2]],
     },
     /// The content of a JSON object.
     Json(&'a [u8]),
     Binary(&'a [u8]),
 }
 
-/// The borrowed header of a frame. [`HeaderView::parse`] has checked the ext fields, so iterating
-/// over them cannot fail.
+/// The borrowed header of a frame. [`RemotingHeaderView::parse`] has checked the ext fields, so
+/// iterating over them cannot fail.
 #[derive(Clone, Copy, Debug)]
-pub struct HeaderView<'a> {
+pub struct RemotingHeaderView<'a> {
     /// A [`crate::request_code`], or in a response a [`crate::response_code`].
     pub code: i32,
     /// Implementation language of the sender.
@@ -118,13 +118,13 @@ pub struct HeaderView<'a> {
     pub opaque: i32,
     /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
-    remark: Option<RawText<'a>>,
+    remark: Option<EscapedHeaderText<'a>>,
     ext: ExtFieldsSource<'a>,
     /// Set if this is a send that repeats a known one.
     pub(super) repetition: Option<RepeatedSendHeader<'a>>,
 }
 
-impl<'a> HeaderView<'a> {
+impl<'a> RemotingHeaderView<'a> {
     /// Validates a binary or plain JSON header without copying it.
     ///
     /// # Errors
@@ -132,7 +132,7 @@ impl<'a> HeaderView<'a> {
     /// If the header is truncated or malformed.
     pub fn parse(serialize_type: SerializeType, header: &'a [u8]) -> Result<Self, DecodeError> {
         match serialize_type {
-            SerializeType::Json => Self::parse_json(header, &mut HeaderIndex::default()),
+            SerializeType::Json => Self::parse_json(header, &mut JsonHeaderFieldIndex::default()),
             SerializeType::RocketMq => Self::parse_binary(header),
         }
     }
@@ -153,7 +153,7 @@ impl<'a> HeaderView<'a> {
             done => return done,
         };
         let odd: FallbackJsonHeader = json::from_slice(header).map_err(|_| error)?;
-        *strict = json::to_vec(&odd, json::QueueKeyStyle::Escaped);
+        *strict = json::to_vec(&odd, json::JsonQueueKeyStyle::Escaped);
         Self::parse(serialize_type, strict)
     }
 
@@ -194,7 +194,7 @@ impl<'a> HeaderView<'a> {
     /// # Errors
     ///
     /// If a required field is missing or a value does not fit its type.
-    pub fn header<H: DeserializeOwned>(&self) -> Result<H, HeaderError> {
+    pub fn header<H: DeserializeOwned>(&self) -> Result<H, CustomHeaderError> {
         from_fields(
             self.ext()
                 .map(|(name, value)| (name.to_cow(), value.to_cow())),
@@ -203,9 +203,9 @@ impl<'a> HeaderView<'a> {
 
     /// This view with the ext fields of `header`, whose positions are in `index`; without them if
     /// the index cannot be used.
-    pub(super) fn indexed(self, header: &'a [u8], index: &'a HeaderIndex) -> Self {
+    pub(super) fn indexed(self, header: &'a [u8], index: &'a JsonHeaderFieldIndex) -> Self {
         match index.fields() {
-            Some(fields) => HeaderView {
+            Some(fields) => RemotingHeaderView {
                 ext: ExtFieldsSource::Indexed { header, fields },
                 ..self
             },
@@ -214,8 +214,8 @@ impl<'a> HeaderView<'a> {
     }
 
     /// The view without its ext fields, if nothing else in it borrows from the header.
-    pub(super) fn without_ext(&self) -> Option<HeaderView<'static>> {
-        self.remark.is_none().then_some(HeaderView {
+    pub(super) fn without_ext(&self) -> Option<RemotingHeaderView<'static>> {
+        self.remark.is_none().then_some(RemotingHeaderView {
             code: self.code,
             language: self.language,
             version: self.version,
@@ -230,10 +230,10 @@ impl<'a> HeaderView<'a> {
     /// Parses the header and stores the positions of its fields in `index`.
     pub(super) fn parse_json(
         header: &'a [u8],
-        index: &mut HeaderIndex,
+        index: &mut JsonHeaderFieldIndex,
     ) -> Result<Self, DecodeError> {
-        (index.used, index.opaque) = (0, TextSpan::default());
-        let mut view = HeaderView {
+        (index.used, index.opaque) = (0, HeaderTextSpan::default());
+        let mut view = RemotingHeaderView {
             code: 0,
             language: LanguageCode::Other,
             version: 0,
@@ -256,24 +256,26 @@ impl<'a> HeaderView<'a> {
                     b"opaque" => {
                         let start = scan.at;
                         view.opaque = scan.int()?;
-                        index.opaque = TextSpan::new(start, scan.at, false);
+                        index.opaque = HeaderTextSpan::new(start, scan.at, false);
                     }
                     b"flag" => view.flag = scan.int()?,
                     b"version" => view.version = scan.int()?,
                     b"language" => {
                         view.language = match scan.value()? {
-                            ScannedValue::Text(name) => LanguageCode::from_name_bytes(name.bytes),
-                            ScannedValue::Literal(number) => {
+                            ScannedJsonValue::Text(name) => {
+                                LanguageCode::from_name_bytes(name.bytes)
+                            }
+                            ScannedJsonValue::Literal(number) => {
                                 LanguageCode::from_number(parse_int(number).unwrap_or(-1))
                             }
-                            ScannedValue::Null => LanguageCode::Other,
+                            ScannedJsonValue::Null => LanguageCode::Other,
                         }
                     }
                     b"remark" => {
                         view.remark = match scan.value()? {
-                            ScannedValue::Text(text) => Some(text),
-                            ScannedValue::Literal(raw) => Some(RawText::plain(raw)),
-                            ScannedValue::Null => None,
+                            ScannedJsonValue::Text(text) => Some(text),
+                            ScannedJsonValue::Literal(raw) => Some(EscapedHeaderText::plain(raw)),
+                            ScannedJsonValue::Null => None,
                         }
                     }
                     b"extFields" => view.ext = scan.ext(index)?,
@@ -308,13 +310,13 @@ impl<'a> HeaderView<'a> {
             let (_, after_key) = take_short(entries)?;
             (_, entries) = take_long(after_key)?;
         }
-        Ok(HeaderView {
+        Ok(RemotingHeaderView {
             code: short(0).into(),
             language: LanguageCode::from_number(fixed[2].into()),
             version: short(3).into(),
             opaque: int(5),
             flag: int(9),
-            remark: (!remark.is_empty()).then_some(RawText::plain(remark)),
+            remark: (!remark.is_empty()).then_some(EscapedHeaderText::plain(remark)),
             ext: ExtFieldsSource::Binary(ext),
             repetition: None,
         })
@@ -353,7 +355,7 @@ fn take_short(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
         .ok_or(DecodeError::Truncated)
 }
 
-/// Iterates over the ext fields of a [`HeaderView`].
+/// Iterates over the ext fields of a [`RemotingHeaderView`].
 #[derive(Clone, Debug)]
 pub struct ExtFieldsIter<'v, 'a> {
     area: &'v ExtFieldsSource<'a>,
@@ -361,7 +363,7 @@ pub struct ExtFieldsIter<'v, 'a> {
 }
 
 impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
-    type Item = (RawText<'a>, RawText<'a>);
+    type Item = (EscapedHeaderText<'a>, EscapedHeaderText<'a>);
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
@@ -382,9 +384,11 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
                     let value = scan.value().ok()?;
                     self.at = scan.at;
                     match value {
-                        ScannedValue::Text(text) => return Some((key, text)),
-                        ScannedValue::Literal(raw) => return Some((key, RawText::plain(raw))),
-                        ScannedValue::Null => {}
+                        ScannedJsonValue::Text(text) => return Some((key, text)),
+                        ScannedJsonValue::Literal(raw) => {
+                            return Some((key, EscapedHeaderText::plain(raw)));
+                        }
+                        ScannedJsonValue::Null => {}
                     }
                 }
             }
@@ -393,14 +397,17 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
                 let (key, rest) = take_short(rest).ok()?;
                 let (value, rest) = take_long(rest).ok()?;
                 self.at = input.len() - rest.len();
-                Some((RawText::plain(key), RawText::plain(value)))
+                Some((
+                    EscapedHeaderText::plain(key),
+                    EscapedHeaderText::plain(value),
+                ))
             }
         }
     }
 }
 
-enum ScannedValue<'a> {
-    Text(RawText<'a>),
+enum ScannedJsonValue<'a> {
+    Text(EscapedHeaderText<'a>),
     /// A number or a boolean, or the raw text of an object or array.
     Literal(&'a [u8]),
     Null,
@@ -470,7 +477,7 @@ impl<'a> JsonScanner<'a> {
     }
 
     #[inline]
-    fn key(&mut self) -> Result<RawText<'a>, DecodeError> {
+    fn key(&mut self) -> Result<EscapedHeaderText<'a>, DecodeError> {
         self.expect(b'"')?;
         let key = self.string()?;
         self.expect(b':')?;
@@ -479,14 +486,14 @@ impl<'a> JsonScanner<'a> {
 
     /// Reads the rest of a string after its opening quote.
     #[inline]
-    fn string(&mut self) -> Result<RawText<'a>, DecodeError> {
+    fn string(&mut self) -> Result<EscapedHeaderText<'a>, DecodeError> {
         let start = self.at;
         let mut escaped = false;
         loop {
             let at = find_quote_or_backslash(self.input, self.at).ok_or(DecodeError::Truncated)?;
             if self.input[at] == b'"' {
                 self.at = at + 1;
-                return Ok(RawText {
+                return Ok(EscapedHeaderText {
                     bytes: &self.input[start..at],
                     escaped,
                 });
@@ -500,7 +507,7 @@ impl<'a> JsonScanner<'a> {
     /// and without escapes in the key. Returns `None` for any other form, without moving the
     /// cursor.
     #[inline]
-    fn compact_member(&mut self) -> Option<[TextSpan; 2]> {
+    fn compact_member(&mut self) -> Option<[HeaderTextSpan; 2]> {
         let input = self.input;
         if self.peek() != Some(b'"') {
             return None;
@@ -519,20 +526,20 @@ impl<'a> JsonScanner<'a> {
         }
         self.at = end + 1;
         Some([
-            TextSpan::new(key, key_end, false),
-            TextSpan::new(value, end, escaped),
+            HeaderTextSpan::new(key, key_end, false),
+            HeaderTextSpan::new(value, end, escaped),
         ])
     }
 
     #[inline]
-    fn value(&mut self) -> Result<ScannedValue<'a>, DecodeError> {
+    fn value(&mut self) -> Result<ScannedJsonValue<'a>, DecodeError> {
         self.skip_whitespace();
         match self.peek() {
             Some(b'"') => {
                 self.at += 1;
-                Ok(ScannedValue::Text(self.string()?))
+                Ok(ScannedJsonValue::Text(self.string()?))
             }
-            Some(b'{' | b'[') => self.skip_nested().map(ScannedValue::Literal),
+            Some(b'{' | b'[') => self.skip_nested().map(ScannedJsonValue::Literal),
             Some(_) => {
                 let start = self.at;
                 while let Some(b'+' | b'-' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') =
@@ -542,8 +549,8 @@ impl<'a> JsonScanner<'a> {
                 }
                 match &self.input[start..self.at] {
                     b"" => Err(self.error()),
-                    b"null" => Ok(ScannedValue::Null),
-                    literal => Ok(ScannedValue::Literal(literal)),
+                    b"null" => Ok(ScannedJsonValue::Null),
+                    literal => Ok(ScannedJsonValue::Literal(literal)),
                 }
             }
             None => Err(DecodeError::Truncated),
@@ -600,9 +607,9 @@ impl<'a> JsonScanner<'a> {
     #[cold]
     fn lenient_int(&mut self, at: usize) -> Result<i32, DecodeError> {
         let number = match self.value()? {
-            ScannedValue::Literal(text) => parse_int(text),
-            ScannedValue::Text(text) => parse_int(text.bytes),
-            ScannedValue::Null => Some(0),
+            ScannedJsonValue::Literal(text) => parse_int(text),
+            ScannedJsonValue::Text(text) => parse_int(text.bytes),
+            ScannedJsonValue::Null => Some(0),
         };
         number
             .and_then(|number| i32::try_from(number).ok())
@@ -610,12 +617,15 @@ impl<'a> JsonScanner<'a> {
     }
 
     /// Reads the ext object and checks each member.
-    fn ext(&mut self, index: &mut HeaderIndex) -> Result<ExtFieldsSource<'a>, DecodeError> {
+    fn ext(
+        &mut self,
+        index: &mut JsonHeaderFieldIndex,
+    ) -> Result<ExtFieldsSource<'a>, DecodeError> {
         index.used = 0;
         self.skip_whitespace();
         if self.peek() != Some(b'{') {
             return match self.value()? {
-                ScannedValue::Null => Ok(ExtFieldsSource::Json(&[])),
+                ScannedJsonValue::Null => Ok(ExtFieldsSource::Json(&[])),
                 _ => Err(self.error()),
             };
         }
@@ -637,12 +647,14 @@ impl<'a> JsonScanner<'a> {
                 self.expect(b'"')?;
                 let key = self.string()?;
                 // The text has just ended before this position, behind its closing quote.
-                let key = TextSpan::of(key, self.at - 1);
+                let key = HeaderTextSpan::of(key, self.at - 1);
                 self.expect(b':')?;
                 let value = match self.value()? {
-                    ScannedValue::Text(text) => Some(TextSpan::of(text, self.at - 1)),
-                    ScannedValue::Literal(raw) => Some(TextSpan::of(RawText::plain(raw), self.at)),
-                    ScannedValue::Null => None,
+                    ScannedJsonValue::Text(text) => Some(HeaderTextSpan::of(text, self.at - 1)),
+                    ScannedJsonValue::Literal(raw) => {
+                        Some(HeaderTextSpan::of(EscapedHeaderText::plain(raw), self.at))
+                    }
+                    ScannedJsonValue::Null => None,
                 };
                 if let Some(value) = value {
                     if let Some(field) = fields.get_mut(used) {

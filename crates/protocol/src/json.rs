@@ -43,7 +43,7 @@ pub enum JsonError {
 
 /// How message queues are written as keys of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueueKeyStyle {
+pub enum JsonQueueKeyStyle {
     /// `{{"brokerName":…}:v}`: the form that Java writes. Java and Go can read it, strict parsers
     /// cannot.
     Raw,
@@ -51,7 +51,7 @@ pub enum QueueKeyStyle {
     Escaped,
 }
 
-impl QueueKeyStyle {
+impl JsonQueueKeyStyle {
     /// The form for a response to a program in this language.
     pub fn for_language(language: LanguageCode) -> Self {
         match language {
@@ -104,10 +104,10 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
 }
 
 /// Writes compact JSON. Integer keys get quotes, and message queues as keys have the form `style`.
-pub fn to_vec<T: Serialize>(body: &T, style: QueueKeyStyle) -> Vec<u8> {
+pub fn to_vec<T: Serialize>(body: &T, style: JsonQueueKeyStyle) -> Vec<u8> {
     let written = match style {
-        QueueKeyStyle::Escaped => serde_json::to_vec(body),
-        QueueKeyStyle::Raw => serde_json::to_value(body).map(|value| {
+        JsonQueueKeyStyle::Escaped => serde_json::to_vec(body),
+        JsonQueueKeyStyle::Raw => serde_json::to_value(body).map(|value| {
             let mut out = Vec::new();
             write_raw(&value, &mut out);
             out
@@ -423,7 +423,7 @@ impl FastjsonParser<'_> {
                 None => return Err(self.error("the end of a string")),
             }
         }
-        let raw = super::text::RawText::new(&self.text[start..self.at], escaped);
+        let raw = super::text::EscapedHeaderText::new(&self.text[start..self.at], escaped);
         self.at += 1;
         Ok(raw.to_cow().into_owned())
     }

@@ -33,12 +33,12 @@ mod send_cache;
 mod text;
 
 pub use command::RemotingCommand;
-pub use ext::{ExtFields, HeaderError};
+pub use ext::{CustomHeaderError, ExtFields};
 pub use frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, MAX_FRAME, SerializeType};
-pub use header_cache::HeaderCache;
-pub use header_view::{ExtFieldsIter, HeaderView};
+pub use header_cache::RemotingHeaderCache;
+pub use header_view::{ExtFieldsIter, RemotingHeaderView};
 pub use language::LanguageCode;
-pub use text::RawText;
+pub use text::EscapedHeaderText;
 
 /// The number of the version V4_9_8, which is sent in every frame. Clients use it to find out which
 /// features a broker supports, so it describes the supported features and not our own release.

@@ -153,7 +153,7 @@ pub mod property {
 
 /// A record that borrows its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordView<'a> {
+pub struct MessageRecordView<'a> {
     /// [`MAGIC_V1`], or [`MAGIC_V2`] if the topic's length takes two bytes.
     pub magic: i32,
     /// Stored checksum of the body; see [`Self::crc_ok`].
@@ -191,9 +191,9 @@ pub struct RecordView<'a> {
 }
 
 /// Reads big-endian fields from the beginning of a slice.
-struct FieldReader<'a>(&'a [u8]);
+struct BigEndianSliceReader<'a>(&'a [u8]);
 
-impl<'a> FieldReader<'a> {
+impl<'a> BigEndianSliceReader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (value, rest) = self.0.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.0 = rest;
@@ -228,17 +228,17 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-impl<'a> RecordView<'a> {
+impl<'a> MessageRecordView<'a> {
     /// Parses the record at the beginning of `bytes`. The CRC is not checked, see
-    /// [`RecordView::crc_ok`].
+    /// [`MessageRecordView::crc_ok`].
     ///
     /// # Errors
     ///
     /// If the record is truncated, or its magic number or size is wrong.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        let size =
-            usize::try_from(FieldReader(bytes).i32()?).map_err(|_| DecodeError::Truncated)?;
-        let mut fields = FieldReader(bytes.get(4..size).ok_or(DecodeError::Truncated)?);
+        let size = usize::try_from(BigEndianSliceReader(bytes).i32()?)
+            .map_err(|_| DecodeError::Truncated)?;
+        let mut fields = BigEndianSliceReader(bytes.get(4..size).ok_or(DecodeError::Truncated)?);
         let magic = fields.i32()?;
         if magic != MAGIC_V1 && magic != MAGIC_V2 {
             return Err(DecodeError::Magic(magic));
@@ -314,13 +314,13 @@ impl<'a> RecordView<'a> {
 }
 
 /// The records in a response to a pull. Ends after the first malformed one.
-pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<RecordView<'_>, DecodeError>> {
+pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<MessageRecordView<'_>, DecodeError>> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        let record = RecordView::parse(rest);
+        let record = MessageRecordView::parse(rest);
         rest = match &record {
             Ok(record) => &rest[record.size..],
             Err(_) => &[],
@@ -363,8 +363,8 @@ pub struct MessageRecord<'a> {
     pub properties: &'a [u8],
 }
 
-impl<'a> From<&RecordView<'a>> for MessageRecord<'a> {
-    fn from(record: &RecordView<'a>) -> Self {
+impl<'a> From<&MessageRecordView<'a>> for MessageRecord<'a> {
+    fn from(record: &MessageRecordView<'a>) -> Self {
         Self {
             queue_id: record.queue_id,
             flag: record.flag,
@@ -386,7 +386,7 @@ impl<'a> From<&RecordView<'a>> for MessageRecord<'a> {
 
 /// Why a message does not fit into a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RecordError {
+pub enum MessageRecordEncodeError {
     /// The topic's length, which exceeds 65,535 bytes.
     #[error("topic of {0} bytes is too long")]
     Topic(usize),
@@ -423,15 +423,15 @@ impl MessageRecord<'_> {
     /// # Errors
     ///
     /// If topic, properties or body are too long for their length fields.
-    pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), RecordError> {
+    pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), MessageRecordEncodeError> {
         if self.topic.len() > usize::from(u16::MAX) {
-            return Err(RecordError::Topic(self.topic.len()));
+            return Err(MessageRecordEncodeError::Topic(self.topic.len()));
         }
         if self.properties.len() > MAX_PROPERTIES {
-            return Err(RecordError::Properties(self.properties.len()));
+            return Err(MessageRecordEncodeError::Properties(self.properties.len()));
         }
-        let size =
-            i32::try_from(self.encoded_len()).map_err(|_| RecordError::Body(self.body.len()))?;
+        let size = i32::try_from(self.encoded_len())
+            .map_err(|_| MessageRecordEncodeError::Body(self.body.len()))?;
         let long_topic = self.topic.len() > MAX_V1_TOPIC;
         let mut flags = self.sys_flag & !(sys_flag::BORN_HOST_V6 | sys_flag::STORE_HOST_V6);
         if self.born_host.is_ipv6() {
@@ -536,9 +536,9 @@ pub fn find_property<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
 
 /// Searches many texts for one property.
 #[derive(Debug)]
-pub struct PropertyFinder(memchr::memmem::Finder<'static>);
+pub struct MessagePropertyFinder(memchr::memmem::Finder<'static>);
 
-impl PropertyFinder {
+impl MessagePropertyFinder {
     /// `name` has no separators.
     pub fn new(name: &str) -> Self {
         let entry = [name.as_bytes(), &[NAME_VALUE_SEPARATOR]].concat();
@@ -668,7 +668,7 @@ impl MessageId {
             let low = (pair[1] as char).to_digit(16)?;
             *byte = (high << 4 | low) as u8;
         }
-        let mut fields = FieldReader(&bytes[..used]);
+        let mut fields = BigEndianSliceReader(&bytes[..used]);
         Some(Self {
             host: fields.host(used == 28).ok()?,
             offset: fields.i64().ok()?,
@@ -697,7 +697,7 @@ pub struct BatchMessage<'a> {
 /// upstream, it ignores the total size of an entry, which some clients write wrongly, and uses the
 /// sizes inside.
 pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'_>, DecodeError>> {
-    let mut fields = FieldReader(body);
+    let mut fields = BigEndianSliceReader(body);
     std::iter::from_fn(move || {
         if fields.0.is_empty() {
             return None;
@@ -710,7 +710,9 @@ pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'
     })
 }
 
-fn batch_message<'a>(fields: &mut FieldReader<'a>) -> Result<BatchMessage<'a>, DecodeError> {
+fn batch_message<'a>(
+    fields: &mut BigEndianSliceReader<'a>,
+) -> Result<BatchMessage<'a>, DecodeError> {
     let _total_size = fields.i32()?;
     let _magic = fields.i32()?;
     let _crc = fields.i32()?;
@@ -734,12 +736,14 @@ fn batch_message<'a>(fields: &mut FieldReader<'a>) -> Result<BatchMessage<'a>, D
 pub fn push_batch_message(
     out: &mut Vec<u8>,
     message: &BatchMessage<'_>,
-) -> Result<(), RecordError> {
+) -> Result<(), MessageRecordEncodeError> {
     if message.properties.len() > MAX_PROPERTIES {
-        return Err(RecordError::Properties(message.properties.len()));
+        return Err(MessageRecordEncodeError::Properties(
+            message.properties.len(),
+        ));
     }
     let size = i32::try_from(22 + message.body.len() + message.properties.len())
-        .map_err(|_| RecordError::Body(message.body.len()))?;
+        .map_err(|_| MessageRecordEncodeError::Body(message.body.len()))?;
     out.extend_from_slice(&size.to_be_bytes());
     out.extend_from_slice(&[0; 8]);
     out.extend_from_slice(&message.flag.to_be_bytes());

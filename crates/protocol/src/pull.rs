@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use bytes::BytesMut;
 
-use super::ext::HeaderError;
-use super::frame::{FLAG_RESPONSE, FixedHeaderFields, FrameWriter, SerializeType};
+use super::ext::CustomHeaderError;
+use super::frame::{FLAG_RESPONSE, FixedHeaderFields, RemotingFrameWriter, SerializeType};
 use super::text::int_field;
-use super::{HeaderView, LanguageCode, VERSION};
+use super::{LanguageCode, RemotingHeaderView, VERSION};
 
 /// Header of PULL_MESSAGE (11) and LITE_PULL_MESSAGE (361).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl<'a> PullHeader<'a> {
     /// # Errors
     ///
     /// If a required field is missing or a value does not fit its type.
-    pub fn parse(view: &HeaderView<'a>) -> Result<Self, HeaderError> {
+    pub fn parse(view: &RemotingHeaderView<'a>) -> Result<Self, CustomHeaderError> {
         let mut header = PullHeader {
             consumer_group: Cow::Borrowed(""),
             topic: Cow::Borrowed(""),
@@ -83,10 +83,11 @@ impl<'a> PullHeader<'a> {
                 _ => {}
             }
         }
-        header.consumer_group = group.ok_or_else(|| HeaderError::missing("consumerGroup"))?;
-        header.topic = topic.ok_or_else(|| HeaderError::missing("topic"))?;
-        header.queue_id = queue_id.ok_or_else(|| HeaderError::missing("queueId"))?;
-        header.queue_offset = queue_offset.ok_or_else(|| HeaderError::missing("queueOffset"))?;
+        header.consumer_group = group.ok_or_else(|| CustomHeaderError::missing("consumerGroup"))?;
+        header.topic = topic.ok_or_else(|| CustomHeaderError::missing("topic"))?;
+        header.queue_id = queue_id.ok_or_else(|| CustomHeaderError::missing("queueId"))?;
+        header.queue_offset =
+            queue_offset.ok_or_else(|| CustomHeaderError::missing("queueOffset"))?;
         Ok(header)
     }
 }
@@ -119,7 +120,7 @@ pub struct PullResponse<'a> {
 /// Appends a response to a pull, without its body. The caller then appends exactly `body_len` bytes
 /// of records.
 pub fn encode_pull_response(out: &mut BytesMut, response: &PullResponse<'_>, body_len: usize) {
-    let mut frame = FrameWriter::begin(
+    let mut frame = RemotingFrameWriter::begin(
         out,
         response.serialize_type,
         &FixedHeaderFields {

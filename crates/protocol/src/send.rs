@@ -5,24 +5,25 @@ use std::num::NonZeroU32;
 
 use bytes::{BufMut, BytesMut};
 
-use super::ext::{HeaderError, parse_bool};
+use super::ext::{CustomHeaderError, parse_bool};
 use super::frame::{
-    FLAG_RESPONSE, FixedHeaderFields, FrameWriter, SerializeType, end_frame, put_int, put_json_str,
+    FLAG_RESPONSE, FixedHeaderFields, RemotingFrameWriter, SerializeType, end_frame, put_int,
+    put_json_str,
 };
 use super::send_cache::RepeatedSendHeader;
-use super::text::{RawText, int_field};
-use super::{HeaderView, LanguageCode, VERSION, request_code};
+use super::text::{EscapedHeaderText, int_field};
+use super::{LanguageCode, RemotingHeaderView, VERSION, request_code};
 
 /// Header of a send. Requests 310, 320 and 325 have single letters as field names, 10 and 324 full
 /// names.
 #[derive(Clone, Debug)]
 pub struct SendHeader<'a> {
     /// Name of the sender's group, not yet unescaped.
-    pub producer_group: RawText<'a>,
+    pub producer_group: EscapedHeaderText<'a>,
     /// Full topic name, including any namespace or retry prefix.
     pub topic: Cow<'a, str>,
     /// Template for creating the topic automatically, normally `TBW102`.
-    pub default_topic: RawText<'a>,
+    pub default_topic: EscapedHeaderText<'a>,
     /// Number of queues requested for an automatically created topic.
     pub default_topic_queue_nums: i32,
     /// Index of the queue within its topic on one broker, from 0.
@@ -33,8 +34,8 @@ pub struct SendHeader<'a> {
     pub born_timestamp: i64,
     /// Application-defined value that the broker does not interpret.
     pub flag: i32,
-    /// Not decoded yet: [`RawText::append_to`] decodes it directly into the record.
-    pub properties: RawText<'a>,
+    /// Not decoded yet: [`EscapedHeaderText::append_to`] decodes it directly into the record.
+    pub properties: EscapedHeaderText<'a>,
     /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
     /// The client's `unitMode` setting.
@@ -91,21 +92,21 @@ impl<'a> SendHeader<'a> {
     /// # Errors
     ///
     /// If a required field is missing or a value does not fit its type.
-    pub fn parse(view: &HeaderView<'a>) -> Result<Self, HeaderError> {
+    pub fn parse(view: &RemotingHeaderView<'a>) -> Result<Self, CustomHeaderError> {
         if let Some(header) = view.repetition.and_then(RepeatedSendHeader::send) {
             return Ok(header);
         }
         let letters = uses_short_field_names(view.code);
         let mut header = SendHeader {
-            producer_group: RawText::default(),
+            producer_group: EscapedHeaderText::default(),
             topic: Cow::Borrowed(""),
-            default_topic: RawText::default(),
+            default_topic: EscapedHeaderText::default(),
             default_topic_queue_nums: 0,
             queue_id: 0,
             sys_flag: 0,
             born_timestamp: 0,
             flag: 0,
-            properties: RawText::default(),
+            properties: EscapedHeaderText::default(),
             reconsume_times: 0,
             unit_mode: false,
             max_reconsume_times: None,
@@ -138,8 +139,8 @@ impl<'a> SendHeader<'a> {
                 _ => {}
             }
         }
-        header.topic = topic.ok_or_else(|| HeaderError::missing("topic"))?;
-        header.queue_id = queue_id.ok_or_else(|| HeaderError::missing("queueId"))?;
+        header.topic = topic.ok_or_else(|| CustomHeaderError::missing("topic"))?;
+        header.queue_id = queue_id.ok_or_else(|| CustomHeaderError::missing("queueId"))?;
         Ok(header)
     }
 
@@ -187,7 +188,7 @@ pub struct SendResponse<'a> {
 /// Appends a response to a send. Region and trace switch are always included, because Java clients
 /// fail without them.
 pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
-    let mut frame = FrameWriter::begin(
+    let mut frame = RemotingFrameWriter::begin(
         out,
         response.serialize_type,
         &FixedHeaderFields {
@@ -224,12 +225,12 @@ pub struct SendResponseTemplate {
 
 /// The end of a response, put together here because each piece that is appended to a buffer costs a
 /// check and a call.
-struct ResponseTailBuffer {
+struct SendResponseTailBuffer {
     bytes: [u8; Self::LONGEST],
     len: usize,
 }
 
-impl ResponseTailBuffer {
+impl SendResponseTailBuffer {
     /// 16 hexadecimal digits, two numbers, and the text around them.
     const LONGEST: usize = 96;
 
@@ -274,8 +275,8 @@ impl SendResponseTemplate {
         out.put_slice(&self.before_opaque);
         put_int(out, opaque);
         out.put_slice(&self.before_offset);
-        let mut tail = ResponseTailBuffer {
-            bytes: [0; ResponseTailBuffer::LONGEST],
+        let mut tail = SendResponseTailBuffer {
+            bytes: [0; SendResponseTailBuffer::LONGEST],
             len: 0,
         };
         let digit = |at: usize| HEX[(phy_offset >> (60 - 4 * at)) as usize & 15];

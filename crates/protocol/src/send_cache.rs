@@ -6,11 +6,11 @@ use std::borrow::Cow;
 use std::num::NonZeroU32;
 
 use super::ext::parse_int;
-use super::header_view::{HeaderView, TextSpan, is_quoted};
+use super::header_view::{HeaderTextSpan, RemotingHeaderView, is_quoted};
 use super::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR};
 use super::request_code;
 use super::send::{SendHeader, short_field_name, uses_short_field_names};
-use super::text::RawText;
+use super::text::EscapedHeaderText;
 
 /// Properties whose values differ from message to message. The broker needs only the places of
 /// these values.
@@ -21,19 +21,19 @@ pub(super) struct CachedSendHeader {
     /// 0xFF for each byte that must be equal, 0 for the others.
     steady: Vec<u8>,
     /// Values that may change to other plain text.
-    plain: Vec<TextSpan>,
-    queue_id: TextSpan,
-    born_timestamp: TextSpan,
-    producer_group: TextSpan,
-    default_topic: TextSpan,
-    raw_properties: TextSpan,
+    plain: Vec<HeaderTextSpan>,
+    queue_id: HeaderTextSpan,
+    born_timestamp: HeaderTextSpan,
+    producer_group: HeaderTextSpan,
+    default_topic: HeaderTextSpan,
+    raw_properties: HeaderTextSpan,
     /// What does not change. The texts that are not copied are empty.
     same: SendHeader<'static>,
     /// The properties with their escapes resolved.
     properties: Vec<u8>,
     /// Values within the properties that may change: where they are in the header, and where in
     /// `properties`.
-    values: Vec<(TextSpan, usize)>,
+    values: Vec<(HeaderTextSpan, usize)>,
     layout: NonZeroU32,
 }
 
@@ -50,9 +50,9 @@ impl CachedSendHeader {
     /// Learns from a header with these fields. `None` if it is not a send, or an unusual one.
     pub(super) fn learn(
         header: &[u8],
-        view: &HeaderView<'_>,
-        opaque: TextSpan,
-        fields: &[[TextSpan; 2]],
+        view: &RemotingHeaderView<'_>,
+        opaque: HeaderTextSpan,
+        fields: &[[HeaderTextSpan; 2]],
         layout: NonZeroU32,
     ) -> Option<Self> {
         if !matches!(
@@ -119,10 +119,10 @@ impl CachedSendHeader {
             default_topic: default_topic.unwrap_or_default(),
             raw_properties,
             same: SendHeader {
-                producer_group: RawText::default(),
+                producer_group: EscapedHeaderText::default(),
                 topic: Cow::Owned(send.topic.into_owned()),
-                default_topic: RawText::default(),
-                properties: RawText::default(),
+                default_topic: EscapedHeaderText::default(),
+                properties: EscapedHeaderText::default(),
                 broker_name: send.broker_name.map(|name| Cow::Owned(name.into_owned())),
                 repetition: None,
                 ..send
@@ -210,7 +210,7 @@ fn is_plain(bytes: &[u8]) -> bool {
 }
 
 /// A number that is written in digits alone.
-fn digits(header: &[u8], place: TextSpan) -> Option<i64> {
+fn digits(header: &[u8], place: HeaderTextSpan) -> Option<i64> {
     let text = &header[place.range()];
     text.first()
         .is_some_and(u8::is_ascii_digit)
@@ -220,7 +220,11 @@ fn digits(header: &[u8], place: TextSpan) -> Option<i64> {
 
 /// The whole values of [`CHANGING_PROPERTIES`] that hold no escapes: where they are in the header,
 /// and where in the text.
-fn changing_values(header: &[u8], raw: TextSpan, text: &[u8]) -> Vec<(TextSpan, usize)> {
+fn changing_values(
+    header: &[u8],
+    raw: HeaderTextSpan,
+    text: &[u8],
+) -> Vec<(HeaderTextSpan, usize)> {
     let place = raw.range();
     let mut values = Vec::new();
     let mut begin = place.start;
@@ -229,7 +233,7 @@ fn changing_values(header: &[u8], raw: TextSpan, text: &[u8]) -> Vec<(TextSpan, 
         let end = escape.map_or(place.end, |at| begin + at);
         // As many bytes of the text as the raw text in front stands for.
         let mut before = Vec::new();
-        RawText::new(&header[place.start..begin], true).append_to(&mut before);
+        EscapedHeaderText::new(&header[place.start..begin], true).append_to(&mut before);
         let value = &header[begin..end];
         let after = text.get(before.len() + value.len());
         if text.starts_with(&before)
@@ -238,7 +242,7 @@ fn changing_values(header: &[u8], raw: TextSpan, text: &[u8]) -> Vec<(TextSpan, 
             && is_plain(value)
             && ends_with_changing_name(&before)
         {
-            values.push((TextSpan::plain(begin, end), before.len()));
+            values.push((HeaderTextSpan::plain(begin, end), before.len()));
         }
         // A backslash, the kind of the escape, and the digits of `\u`.
         begin = end

@@ -10,8 +10,8 @@ use crate::header::{
     SendMessageResponseHeader,
 };
 
-fn json(text: &str) -> HeaderView<'_> {
-    HeaderView::parse(SerializeType::Json, text.as_bytes()).unwrap()
+fn json(text: &str) -> RemotingHeaderView<'_> {
+    RemotingHeaderView::parse(SerializeType::Json, text.as_bytes()).unwrap()
 }
 
 /// Text with all characters that JSON escapes, and with characters that need two UTF-16 code units.
@@ -126,7 +126,7 @@ proptest! {
             if binary { request.serialize_type = SerializeType::RocketMq; }
             let frame = request.to_frame();
             let (kind, header, _) = split_frame(&frame[4..]).unwrap();
-            let view = HeaderView::parse(kind, header).unwrap();
+            let view = RemotingHeaderView::parse(kind, header).unwrap();
             let read = SendHeader::parse(&view).unwrap();
             prop_assert_eq!(&*read.producer_group.to_cow(), group.as_str());
             prop_assert_eq!(&*read.topic, topic.as_str());
@@ -154,9 +154,9 @@ proptest! {
 
     #[test]
     fn a_finder_finds_what_a_search_by_name_finds(text in "([ab\u{1}\u{2}]{0,9}|ab\u{1}|\u{2}a{8}\u{1}){0,6}") {
-        use crate::message::{PropertyFinder, find_property};
+        use crate::message::{MessagePropertyFinder, find_property};
         for name in ["a", "b", "ab", "ba", "aaaaaaaa"] {
-            let found = PropertyFinder::new(name).find(text.as_bytes());
+            let found = MessagePropertyFinder::new(name).find(text.as_bytes());
             prop_assert_eq!(found, find_property(text.as_bytes(), name));
         }
     }
@@ -170,7 +170,7 @@ proptest! {
 fn smoke(bytes: &[u8]) {
     let _ = RemotingCommand::decode(bytes);
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
-        if let Ok(view) = HeaderView::parse(kind, bytes) {
+        if let Ok(view) = RemotingHeaderView::parse(kind, bytes) {
             let _ = (view.remark(), view.ext().count());
             let _ = (SendHeader::parse(&view), PullHeader::parse(&view));
             let _ = view.header::<PullMessageResponseHeader>();
@@ -275,7 +275,7 @@ fn properties_as_3_x_clients_escape_them_are_read() {
 #[test]
 fn text_that_is_no_utf8_is_read_with_replacement() {
     let header = b"{\"code\":1,\"extFields\":{\"k\":\"a\xffb\",\"e\":\"\\n\xff\"}}";
-    let view = HeaderView::parse(SerializeType::Json, header).unwrap();
+    let view = RemotingHeaderView::parse(SerializeType::Json, header).unwrap();
     assert_eq!(view.ext_get("k").unwrap(), "a\u{FFFD}b");
     assert_eq!(view.ext_get("e").unwrap(), "\n\u{FFFD}");
     let mut out = Vec::new();
@@ -303,7 +303,7 @@ fn malformed_headers_are_errors() {
         "{\"a\":{\"b\":[}",
     ] {
         assert!(
-            HeaderView::parse(SerializeType::Json, text.as_bytes()).is_err(),
+            RemotingHeaderView::parse(SerializeType::Json, text.as_bytes()).is_err(),
             "{text}"
         );
     }
@@ -434,10 +434,11 @@ fn header_cost() {
     let mut properties = Vec::new();
     println!("{} bytes", header.len());
     measure("view", &mut || {
-        let view = HeaderView::parse(SerializeType::Json, std::hint::black_box(header)).unwrap();
+        let view =
+            RemotingHeaderView::parse(SerializeType::Json, std::hint::black_box(header)).unwrap();
         std::hint::black_box(&view);
     });
-    let view = HeaderView::parse(SerializeType::Json, header).unwrap();
+    let view = RemotingHeaderView::parse(SerializeType::Json, header).unwrap();
     measure("walk", &mut || {
         std::hint::black_box(std::hint::black_box(&view).ext().count());
     });
@@ -445,7 +446,8 @@ fn header_cost() {
         std::hint::black_box(SendHeader::parse(std::hint::black_box(&view)).unwrap());
     });
     measure("all, with properties", &mut || {
-        let view = HeaderView::parse(SerializeType::Json, std::hint::black_box(header)).unwrap();
+        let view =
+            RemotingHeaderView::parse(SerializeType::Json, std::hint::black_box(header)).unwrap();
         let send = SendHeader::parse(&view).unwrap();
         properties.clear();
         send.properties.append_to(&mut properties);

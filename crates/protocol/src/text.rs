@@ -3,16 +3,16 @@
 
 use std::borrow::Cow;
 
-use super::ext::{HeaderError, parse_int};
+use super::ext::{CustomHeaderError, parse_int};
 
 /// Text in a header whose JSON escapes are not decoded yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RawText<'a> {
+pub struct EscapedHeaderText<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) escaped: bool,
 }
 
-impl<'a> RawText<'a> {
+impl<'a> EscapedHeaderText<'a> {
     /// Text without escapes.
     pub fn plain(bytes: &'a [u8]) -> Self {
         Self {
@@ -182,16 +182,16 @@ pub(super) fn find_quote_or_backslash(input: &[u8], mut at: usize) -> Option<usi
 #[inline]
 pub(super) fn int_field<T: TryFrom<i64>>(
     name: &'static str,
-    value: RawText<'_>,
-) -> Result<T, HeaderError> {
+    value: EscapedHeaderText<'_>,
+) -> Result<T, CustomHeaderError> {
     parse_int(value.bytes)
         .and_then(|number| T::try_from(number).ok())
         .ok_or_else(|| invalid(name, value))
 }
 
 #[cold]
-fn invalid(name: &str, value: RawText<'_>) -> HeaderError {
-    HeaderError::Invalid {
+fn invalid(name: &str, value: EscapedHeaderText<'_>) -> CustomHeaderError {
+    CustomHeaderError::Invalid {
         field: name.to_owned(),
         value: value.to_cow().into_owned(),
     }

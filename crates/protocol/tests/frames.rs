@@ -11,13 +11,15 @@ use flate2::read::GzDecoder;
 use protocol::body::*;
 use protocol::frame::split_frame;
 use protocol::header::*;
-use protocol::json::{self, QueueKeyStyle};
+use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::message::{
     BatchMessage, MessageRecord, batch_messages, push_batch_message, records, sys_flag,
 };
 use protocol::pull::PullHeader;
 use protocol::send::SendHeader;
-use protocol::{HeaderView, LanguageCode, RemotingCommand, SerializeType, request_code as code};
+use protocol::{
+    LanguageCode, RemotingCommand, RemotingHeaderView, SerializeType, request_code as code,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -163,7 +165,7 @@ fn the_scanners_read_the_recorded_values() {
     for frame in frames() {
         let place = &frame.place;
         let (kind, header, _) = split_frame(&frame.bytes[4..]).unwrap();
-        let view = HeaderView::parse(kind, header).unwrap();
+        let view = RemotingHeaderView::parse(kind, header).unwrap();
         let ext = frame.recorded_ext();
         assert_eq!(view.ext().count(), ext.len(), "{place}");
         for (key, value) in &ext {
@@ -457,7 +459,7 @@ fn check_body<B: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
     let place = &frame.place;
     let read: B = json::from_slice(&body).unwrap_or_else(|error| panic!("{place}: {error}"));
     let original = json::parse(&body).unwrap();
-    for style in [QueueKeyStyle::Raw, QueueKeyStyle::Escaped] {
+    for style in [JsonQueueKeyStyle::Raw, JsonQueueKeyStyle::Escaped] {
         let written = json::to_vec(&read, style);
         assert_eq!(json::from_slice::<B>(&written).unwrap(), read, "{place}");
         let written = json::parse(&written).unwrap();

@@ -16,7 +16,7 @@ use protocol::{RemotingCommand, SerializeType};
 use tokio::net::TcpStream;
 use tokio_util::task::TaskTracker;
 
-use crate::connection::{Connection, InvokeError, RequestView, SharedConnectionState};
+use crate::connection::{Connection, InvokeError, RemotingRequestView, SharedConnectionState};
 use crate::resolver::HostResolver;
 use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
@@ -108,7 +108,7 @@ impl RemotingService for ClientCallbackService {
         &self,
         connection: &Arc<Connection>,
         _local: &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let handler = self.handler.read().clone();

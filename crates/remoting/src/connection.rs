@@ -24,9 +24,11 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
-use protocol::command::{ReplyKey, ReplyTarget};
+use protocol::command::{DetachedReplyTarget, ReplyTarget};
 use protocol::frame::{MAX_BODY, split_frame};
-use protocol::{DecodeError, HeaderCache, HeaderView, RemotingCommand, SerializeType};
+use protocol::{
+    DecodeError, RemotingCommand, RemotingHeaderCache, RemotingHeaderView, SerializeType,
+};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -487,9 +489,9 @@ impl Drop for PendingResponse<'_> {
 
 /// A request that borrows from the read buffer.
 #[derive(Clone, Copy, Debug)]
-pub struct RequestView<'a> {
+pub struct RemotingRequestView<'a> {
     /// The validated header with its ext fields.
-    pub header: HeaderView<'a>,
+    pub header: RemotingHeaderView<'a>,
     /// The bytes after the header; may be empty.
     pub body: &'a [u8],
     /// Header format of the request, which the response uses too.
@@ -500,7 +502,7 @@ pub struct RequestView<'a> {
     pub received: std::time::Instant,
 }
 
-impl RequestView<'_> {
+impl RemotingRequestView<'_> {
     /// An owned copy, for work that continues after the call.
     pub fn to_command(&self) -> RemotingCommand {
         RemotingCommand::from_view(
@@ -511,8 +513,8 @@ impl RequestView<'_> {
     }
 
     /// What is needed to respond after the read buffer is released.
-    pub fn reply_key(&self) -> ReplyKey {
-        ReplyKey {
+    pub fn reply_key(&self) -> DetachedReplyTarget {
+        DetachedReplyTarget {
             opaque: self.header.opaque,
             serialize_type: self.serialize_type,
             oneway: self.header.is_oneway(),
@@ -520,7 +522,7 @@ impl RequestView<'_> {
     }
 }
 
-impl ReplyTarget for RequestView<'_> {
+impl ReplyTarget for RemotingRequestView<'_> {
     fn opaque(&self) -> i32 {
         self.header.opaque
     }
@@ -576,7 +578,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     service: &S,
 ) {
     service.opened(connection);
-    let mut closing = CloseGuard {
+    let mut closing = ConnectionCloseGuard {
         connection,
         service,
         local: S::ConnectionState::default(),
@@ -586,7 +588,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         io,
         config,
         service,
-        headers: HeaderCache::default(),
+        headers: RemotingHeaderCache::default(),
         input: BytesMut::with_capacity(READ_BUFFER),
         read_size: READ_BUFFER,
         output: BytesMut::new(),
@@ -599,7 +601,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         armed: None,
     };
     let end = task.run(&mut closing.local).await;
-    if let CloseReason::Decode(DecodeError::TooLong(length)) = end
+    if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = end
         && length < MAX_PLAUSIBLE_FRAME
     {
         let mut refused = connection.shared.refused.lock();
@@ -615,13 +617,13 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Cleans up at the end of the connection, even if a request handler panics.
-struct CloseGuard<'a, S: RemotingService> {
+struct ConnectionCloseGuard<'a, S: RemotingService> {
     connection: &'a Arc<Connection>,
     service: &'a S,
     local: S::ConnectionState,
 }
 
-impl<S: RemotingService> Drop for CloseGuard<'_, S> {
+impl<S: RemotingService> Drop for ConnectionCloseGuard<'_, S> {
     fn drop(&mut self) {
         self.connection.open.store(false, Ordering::Release);
         self.connection.fail_pending();
@@ -631,7 +633,7 @@ impl<S: RemotingService> Drop for CloseGuard<'_, S> {
 }
 
 /// Why a connection ended, for the log.
-enum CloseReason {
+enum ConnectionCloseReason {
     Peer,
     Closed,
     Idle,
@@ -643,18 +645,20 @@ enum CloseReason {
     Io(std::io::Error),
 }
 
-impl fmt::Display for CloseReason {
+impl fmt::Display for ConnectionCloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CloseReason::Peer => f.write_str("closed by peer"),
-            CloseReason::Closed => f.write_str("closed here"),
-            CloseReason::Idle => f.write_str("idle"),
-            CloseReason::SlowFrame => f.write_str("a frame was not completed in time"),
-            CloseReason::Shutdown => f.write_str("shutdown"),
-            CloseReason::Tls => f.write_str("TLS handshake, and TLS is not enabled"),
-            CloseReason::Incomplete => f.write_str("too much memory is used for incomplete frames"),
-            CloseReason::Decode(error) => write!(f, "malformed frame: {error}"),
-            CloseReason::Io(error) => write!(f, "{error}"),
+            ConnectionCloseReason::Peer => f.write_str("closed by peer"),
+            ConnectionCloseReason::Closed => f.write_str("closed here"),
+            ConnectionCloseReason::Idle => f.write_str("idle"),
+            ConnectionCloseReason::SlowFrame => f.write_str("a frame was not completed in time"),
+            ConnectionCloseReason::Shutdown => f.write_str("shutdown"),
+            ConnectionCloseReason::Tls => f.write_str("TLS handshake, and TLS is not enabled"),
+            ConnectionCloseReason::Incomplete => {
+                f.write_str("too much memory is used for incomplete frames")
+            }
+            ConnectionCloseReason::Decode(error) => write!(f, "malformed frame: {error}"),
+            ConnectionCloseReason::Io(error) => write!(f, "{error}"),
         }
     }
 }
@@ -664,7 +668,7 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     io: IO,
     config: &'c ServerConfig,
     service: &'c S,
-    headers: HeaderCache,
+    headers: RemotingHeaderCache,
     input: BytesMut,
     /// Free space in the buffer before each read.
     read_size: usize,
@@ -694,17 +698,17 @@ impl<S: RemotingService, IO> Drop for ConnectionTask<'_, S, IO> {
 }
 
 impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, S, IO> {
-    async fn run(&mut self, local: &mut S::ConnectionState) -> CloseReason {
+    async fn run(&mut self, local: &mut S::ConnectionState) -> ConnectionCloseReason {
         let shared = Arc::clone(&self.connection.shared);
         let mut timer = pin!(sleep_until(self.deadline()));
         let mut cancelled = pin!(shared.stop.cancelled());
         loop {
             self.collect_outbox();
             if !self.connection.is_open() {
-                return CloseReason::Closed;
+                return ConnectionCloseReason::Closed;
             }
             if self.draining.is_some() && self.output.is_empty() {
-                return CloseReason::Shutdown;
+                return ConnectionCloseReason::Shutdown;
             }
             let event =
                 std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
@@ -740,17 +744,17 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                         self.active = now;
                     }
                     if self.draining.is_some_and(|until| until <= now) {
-                        return CloseReason::Shutdown;
+                        return ConnectionCloseReason::Shutdown;
                     }
                     if !self.stalled
                         && self
                             .partial_since
                             .is_some_and(|since| since + self.config.idle <= now)
                     {
-                        return CloseReason::SlowFrame;
+                        return ConnectionCloseReason::SlowFrame;
                     }
                     if self.active + self.config.idle <= now {
-                        return CloseReason::Idle;
+                        return ConnectionCloseReason::Idle;
                     }
                     let deadline = self.deadline();
                     timer.as_mut().reset(deadline);
@@ -762,8 +766,8 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                     timer.as_mut().reset(until);
                     self.armed = None;
                 }
-                ConnectionEvent::EndOfStream => return CloseReason::Peer,
-                ConnectionEvent::Failed(error) => return CloseReason::Io(error),
+                ConnectionEvent::EndOfStream => return ConnectionCloseReason::Peer,
+                ConnectionEvent::Failed(error) => return ConnectionCloseReason::Io(error),
             }
         }
     }
@@ -861,11 +865,11 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         &mut self,
         count: usize,
         local: &mut S::ConnectionState,
-    ) -> Result<(), CloseReason> {
+    ) -> Result<(), ConnectionCloseReason> {
         if !self.greeted {
             self.greeted = true;
             if self.input.first() == Some(&tls::HANDSHAKE) {
-                return Err(CloseReason::Tls);
+                return Err(ConnectionCloseReason::Tls);
             }
         }
         if count >= self.read_size {
@@ -877,7 +881,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
 
     /// Updates the shared count of buffer memory, if this buffer is larger than every connection
     /// may have.
-    fn account_buffer_memory(&mut self) -> Result<(), CloseReason> {
+    fn account_buffer_memory(&mut self) -> Result<(), ConnectionCloseReason> {
         let needed = match self.input.capacity() {
             capacity if capacity > 2 * READ_BUFFER_BUSY => capacity,
             _ => 0,
@@ -895,14 +899,14 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         let all = before + needed - self.charged;
         self.charged = needed;
         if grown && all > self.config.max_incomplete {
-            return Err(CloseReason::Incomplete);
+            return Err(ConnectionCloseReason::Incomplete);
         }
         Ok(())
     }
 
     /// Handles the complete frames in the buffer, and then the end of the batch. If there is too
     /// much unsent output, the other frames wait until it is written.
-    fn process(&mut self, local: &mut S::ConnectionState) -> Result<(), CloseReason> {
+    fn process(&mut self, local: &mut S::ConnectionState) -> Result<(), ConnectionCloseReason> {
         let mut done = 0;
         self.stalled = false;
         let end = loop {
@@ -913,7 +917,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
             match self.frame(done, local) {
                 Ok(0) => break Ok(()),
                 Ok(length) => done += length,
-                Err(error) => break Err(CloseReason::Decode(error)),
+                Err(error) => break Err(ConnectionCloseReason::Decode(error)),
             }
         };
         if done > 0 {
@@ -955,7 +959,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
             ));
             return Ok(4 + length);
         }
-        let request = RequestView {
+        let request = RemotingRequestView {
             header,
             body,
             serialize_type,

@@ -69,20 +69,20 @@ pub trait HealthCheck: Send + Sync + 'static {
 
 /// A running HTTP server. Dropping it stops it.
 #[derive(Debug)]
-pub struct ProbeServer {
+pub struct HealthProbeServer {
     address: SocketAddr,
     shutdown: CancellationToken,
     thread: Option<JoinHandle<()>>,
 }
 
-impl ProbeServer {
+impl HealthProbeServer {
     /// The address on which it listens, with the real port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Drop for ProbeServer {
+impl Drop for HealthProbeServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
         if let Some(thread) = self.thread.take() {
@@ -97,7 +97,7 @@ impl Drop for ProbeServer {
 /// # Errors
 ///
 /// If the address cannot be bound or the thread cannot be started.
-pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<ProbeServer> {
+pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<HealthProbeServer> {
     let (listener, address) = listen::bind(address)?;
     start(listener, address, health, false)
 }
@@ -108,7 +108,7 @@ pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<Pr
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
-) -> Option<ProbeServer> {
+) -> Option<HealthProbeServer> {
     let started = listen::bind_if_free(address)
         .and_then(|(listener, address)| start(listener, address, health, true));
     started
@@ -126,7 +126,7 @@ fn start(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
     gives_way: bool,
-) -> io::Result<ProbeServer> {
+) -> io::Result<HealthProbeServer> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -136,14 +136,14 @@ fn start(
         .name("http".to_owned())
         .spawn(move || {
             runtime.block_on(async {
-                let given_up = gives_way.then(PortRelease::default);
+                let given_up = gives_way.then(PortReleaseHandler::default);
                 if let Err(error) = accept_loop(listener, health, stop, given_up).await {
                     tracing::error!(%error, "HTTP server failed");
                 }
             });
             runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
         })?;
-    Ok(ProbeServer {
+    Ok(HealthProbeServer {
         address,
         shutdown,
         thread: Some(thread),
@@ -152,12 +152,12 @@ fn start(
 
 /// Handles requests to release a default port.
 #[derive(Clone, Default)]
-struct PortRelease {
+struct PortReleaseHandler {
     asked: CancellationToken,
     closed: CancellationToken,
 }
 
-impl PortRelease {
+impl PortReleaseHandler {
     /// Answers when the port is free.
     async fn release(&self) -> Response<Full<Bytes>> {
         self.asked.cancel();
@@ -170,7 +170,7 @@ async fn accept_loop(
     listener: std::net::TcpListener,
     health: Arc<dyn HealthCheck>,
     shutdown: CancellationToken,
-    given_up: Option<PortRelease>,
+    given_up: Option<PortReleaseHandler>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let port = listener.local_addr()?.port();

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use protocol::frame::split_frame;
-use protocol::{HeaderCache, RemotingCommand};
+use protocol::{RemotingCommand, RemotingHeaderCache};
 
-use crate::connection::{Connection, InvokeError, PendingResponse, RequestView};
+use crate::connection::{Connection, InvokeError, PendingResponse, RemotingRequestView};
 use crate::server::{RemotingService, ServerConfig};
 
 /// Larger buffers are freed after each request.
@@ -33,7 +33,7 @@ pub struct InProcessClient<S: RemotingService> {
 #[derive(Default)]
 struct InProcessServerState<L> {
     local: L,
-    headers: HeaderCache,
+    headers: RemotingHeaderCache,
     request: BytesMut,
     answers: BytesMut,
     /// When the last request came.
@@ -110,7 +110,7 @@ impl<S: RemotingService> InProcessClient<S> {
         let Ok((serialize_type, header)) = parsed else {
             return Err(InvokeError::Closed(self.waiting.peer().to_string()));
         };
-        let request = RequestView {
+        let request = RemotingRequestView {
             header,
             body: &command.body,
             serialize_type,
@@ -208,7 +208,7 @@ mod tests {
             &self,
             connection: &Arc<Connection>,
             (): &mut (),
-            request: RequestView<'_>,
+            request: RemotingRequestView<'_>,
             out: &mut BytesMut,
         ) {
             let response = RemotingCommand::response(0).reply_to(&request);

@@ -35,7 +35,7 @@ pub mod signature;
 pub mod tls;
 
 pub use client::{ClientConfig, RemotingClient};
-pub use connection::{Connection, InvokeError, RequestView};
+pub use connection::{Connection, InvokeError, RemotingRequestView};
 pub use log_throttle::LogThrottle;
 pub use resolver::HostResolver;
 pub use server::{RemotingService, ServerConfig, serve};

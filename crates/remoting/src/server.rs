@@ -11,9 +11,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::SharedConnectionState;
-pub use crate::connection::{Connection, RemotingService, RequestView, ServerConfig};
+pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
 use crate::listen::canonical;
-use crate::tls::{MaybeTlsStream, RejectedConnection};
+use crate::tls::{MaybeTlsStream, RejectedTlsConnection};
 
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
 /// not help.
@@ -85,7 +85,7 @@ impl RemotingService for TlsRequiredService {
         &self,
         _connection: &Arc<Connection>,
         _local: &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let remark = "this server accepts only connections with TLS (tls.server.mode=enforcing). Java clients use it with -Dtls.enable=true, rocketctl with --tls";
@@ -113,7 +113,7 @@ async fn serve_tcp<S: RemotingService>(
             () = shared.stopped() => return,
             accepted = tokio::time::timeout(config.idle, tls.accept_or_log(stream)) => match accepted {
                 Ok(Ok(stream)) => stream,
-                Ok(Err(RejectedConnection { plain: Some(stream), .. })) => {
+                Ok(Err(RejectedTlsConnection { plain: Some(stream), .. })) => {
                     let connection = Connection::new(canonical(peer), canonical(local), config, shared, None);
                     let told = crate::connection::run_over(&connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
                     return Box::pin(told).await;

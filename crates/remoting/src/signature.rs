@@ -8,7 +8,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use protocol::{HeaderView, RawText, RemotingCommand};
+use protocol::{EscapedHeaderText, RemotingCommand, RemotingHeaderView};
 use serde::Deserialize;
 use sha1::Sha1;
 
@@ -103,15 +103,15 @@ impl SigningKey {
 #[derive(Debug)]
 pub struct SignedRequest<'a> {
     /// Name and value of each field but the signature, sorted by name.
-    fields: Vec<(RawText<'a>, RawText<'a>)>,
-    access_key: Option<RawText<'a>>,
-    signature: Option<RawText<'a>>,
+    fields: Vec<(EscapedHeaderText<'a>, EscapedHeaderText<'a>)>,
+    access_key: Option<EscapedHeaderText<'a>>,
+    signature: Option<EscapedHeaderText<'a>>,
     body: &'a [u8],
 }
 
 impl<'a> SignedRequest<'a> {
     /// Collects the signature and what it covers, without verifying it.
-    pub fn read(header: &HeaderView<'a>, body: &'a [u8]) -> Self {
+    pub fn read(header: &RemotingHeaderView<'a>, body: &'a [u8]) -> Self {
         let mut signed = Self {
             fields: Vec::with_capacity(20),
             access_key: None,
@@ -137,7 +137,7 @@ impl<'a> SignedRequest<'a> {
     }
 
     /// The value of a field; the last one if there are several.
-    pub fn field(&self, name: &str) -> Option<RawText<'a>> {
+    pub fn field(&self, name: &str) -> Option<EscapedHeaderText<'a>> {
         let mut fields = self.fields.iter().rev();
         let found = fields.find(|(key, _)| key.raw() == name.as_bytes())?;
         Some(found.1)
@@ -153,7 +153,9 @@ impl<'a> SignedRequest<'a> {
         };
         // No client escapes a name or sends one twice. Such a request has no valid signature.
         self.fields.sort_by_key(|(name, _)| name.raw());
-        let odd = |(name, _): &(RawText<'_>, RawText<'_>)| name.eq_bytes(UNIQUE_KEY_QUERY);
+        let odd = |(name, _): &(EscapedHeaderText<'_>, EscapedHeaderText<'_>)| {
+            name.eq_bytes(UNIQUE_KEY_QUERY)
+        };
         self.matches(secret, &signature, true)
             || self.fields.iter().any(odd) && self.matches(secret, &signature, false)
     }
@@ -190,7 +192,7 @@ mod tests {
 
     fn is_valid(frame: &[u8], secret: &str) -> bool {
         let (kind, header, body) = split_frame(&frame[4..]).unwrap();
-        let header = HeaderView::parse(kind, header).unwrap();
+        let header = RemotingHeaderView::parse(kind, header).unwrap();
         let mut signed = SignedRequest::read(&header, body);
         assert_eq!(signed.access_key().as_deref(), Some("RocketMQ"));
         signed.is_signed_by(&SigningKey::new(secret))

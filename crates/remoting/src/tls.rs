@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::certificates::verify_mutual;
 pub use self::settings::{CertificateFiles, ClientAuth, TlsMode, TlsSettings, TlsSetupError};
-use self::stream::TlsTransport;
+use self::stream::TcpStreamUnderTls;
 pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
 use crate::fingerprint::FileFingerprint;
 
@@ -80,13 +80,13 @@ pub fn expires(certificate: &str) -> Option<i64> {
 
 /// A connection that was refused.
 #[derive(Debug)]
-pub struct RejectedConnection {
+pub struct RejectedTlsConnection {
     reason: io::Error,
     /// The connection, if it does not use TLS. Its client can still be told so.
     pub(crate) plain: Option<TcpStream>,
 }
 
-impl From<io::Error> for RejectedConnection {
+impl From<io::Error> for RejectedTlsConnection {
     fn from(reason: io::Error) -> Self {
         let plain = None;
         Self { reason, plain }
@@ -95,9 +95,9 @@ impl From<io::Error> for RejectedConnection {
 
 /// When the log has last named an address that was refused.
 #[derive(Default)]
-struct RejectionLogThrottle(HashMap<IpAddr, Instant>);
+struct TlsRejectionLogThrottle(HashMap<IpAddr, Instant>);
 
-impl RejectionLogThrottle {
+impl TlsRejectionLogThrottle {
     fn is_due(&mut self, address: IpAddr, now: Instant) -> bool {
         if self.0.len() >= MAX_LOGGED_ADDRESSES {
             self.0
@@ -121,7 +121,7 @@ pub struct TlsContext {
     client: Option<RwLock<LoadedTlsConfig<rustls::ClientConfig>>>,
     seen: Mutex<Vec<FileFingerprint>>,
     failed: AtomicU64,
-    named: Mutex<RejectionLogThrottle>,
+    named: Mutex<TlsRejectionLogThrottle>,
 }
 
 impl std::fmt::Debug for TlsContext {
@@ -339,13 +339,13 @@ impl TlsContext {
         &self,
         stream: TcpStream,
         server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
-    ) -> Result<MaybeTlsStream, RejectedConnection> {
+    ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let without_tls = |stream, setting| {
-            Err(RejectedConnection {
+            Err(RejectedTlsConnection {
                 reason: io::Error::new(
                     io::ErrorKind::PermissionDenied,
                     format!("it does not use TLS, which {setting} requires"),
@@ -359,20 +359,21 @@ impl TlsContext {
             }
             (false, _) if self.is_enforcing() => without_tls(stream, "tls.server.mode=enforcing"),
             (false, _) => return Ok(MaybeTlsStream::Plain(stream)),
-            (true, None) => Err(RejectedConnection::from(io::Error::new(
+            (true, None) => Err(RejectedTlsConnection::from(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "it uses TLS, which tls.server.mode=disabled refuses",
             ))),
             (true, Some(server)) => {
                 let config = Arc::clone(&server.read().config);
                 // The state of a handshake is large. Connections without one should not pay for it.
-                let handshake = Box::pin(TlsAcceptor::from(config).accept(TlsTransport(stream)));
+                let handshake =
+                    Box::pin(TlsAcceptor::from(config).accept(TcpStreamUnderTls(stream)));
                 let stream = with_handshake_timeout(handshake)
                     .await
                     .map(tokio_rustls::TlsStream::from);
                 stream
                     .map(|stream| MaybeTlsStream::Tls(Box::new(AutoFlushTlsStream::new(stream))))
-                    .map_err(RejectedConnection::from)
+                    .map_err(RejectedTlsConnection::from)
             }
         };
         if accepted.is_err() {
@@ -394,7 +395,7 @@ impl TlsContext {
     pub async fn accept_or_log(
         &self,
         stream: TcpStream,
-    ) -> Result<MaybeTlsStream, RejectedConnection> {
+    ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         self.accept_with_or_log(stream, self.server.as_ref()).await
     }
 
@@ -407,7 +408,7 @@ impl TlsContext {
     pub async fn accept_peer_or_log(
         &self,
         stream: TcpStream,
-    ) -> Result<MaybeTlsStream, RejectedConnection> {
+    ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let server = self.peers.as_ref().or(self.server.as_ref());
         self.accept_with_or_log(stream, server).await
     }
@@ -416,7 +417,7 @@ impl TlsContext {
         &self,
         stream: TcpStream,
         server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
-    ) -> Result<MaybeTlsStream, RejectedConnection> {
+    ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let peer = stream.peer_addr()?;
         let accepted = self.accept(stream, server).await;
         // Probes of load balancers connect and say nothing.
@@ -444,7 +445,8 @@ impl TlsContext {
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.or_else(|_| stream.peer_addr().map(|peer| peer.ip().into()))?;
         let config = Arc::clone(&client.read().config);
-        let handshake = Box::pin(TlsConnector::from(config).connect(name, TlsTransport(stream)));
+        let handshake =
+            Box::pin(TlsConnector::from(config).connect(name, TcpStreamUnderTls(stream)));
         let stream = with_handshake_timeout(handshake)
             .await
             .map_err(|error| io::Error::new(error.kind(), format!("TLS: {error}")))?;

@@ -69,12 +69,12 @@ impl TestBroker {
         self,
         routes: &mut RouteInfoManager,
     ) -> Result<RegisterBrokerResult, RegistrationRejected> {
-        self.into_with(routes, RouteOptions::default())
+        self.into_with(routes, RouteInfoManagerOptions::default())
     }
     fn into_with(
         self,
         routes: &mut RouteInfoManager,
-        options: RouteOptions,
+        options: RouteInfoManagerOptions,
     ) -> Result<RegisterBrokerResult, RegistrationRejected> {
         let result = routes.register(self.0, options, NOW);
         routes.check_invariants();
@@ -101,7 +101,7 @@ fn leave(
 }
 
 fn route(routes: &RouteInfoManager, topic: &str) -> Option<TopicRouteData> {
-    routes.pickup_topic_route_data(topic, RouteOptions::default())
+    routes.pickup_topic_route_data(topic, RouteInfoManagerOptions::default())
 }
 
 fn addrs(routes: &RouteInfoManager, name: &str) -> Vec<(i64, String)> {
@@ -263,9 +263,9 @@ fn a_version_is_new_when_it_differs_whatever_the_brokers_clock_says() {
 
 #[test]
 fn only_a_whole_table_deletes_topics_and_only_when_asked() {
-    let delete = RouteOptions {
+    let delete = RouteInfoManagerOptions {
         delete_topic_with_registration: true,
-        ..RouteOptions::default()
+        ..RouteInfoManagerOptions::default()
     };
     let mut routes = RouteInfoManager::default();
     broker("a", 0, "1:1", &["T", "U"])
@@ -302,9 +302,9 @@ fn only_a_whole_table_deletes_topics_and_only_when_asked() {
 
 #[test]
 fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
-    let delete = RouteOptions {
+    let delete = RouteInfoManagerOptions {
         delete_topic_with_registration: true,
-        ..RouteOptions::default()
+        ..RouteInfoManagerOptions::default()
     };
     let mut routes = RouteInfoManager::default();
     broker("a", 0, "1:1", &["A", "B", "X", "Y"])
@@ -394,9 +394,9 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
 
 #[test]
 fn an_acting_master_may_be_read_from_but_not_written_to() {
-    let show = RouteOptions {
+    let show = RouteInfoManagerOptions {
         support_acting_master: true,
-        ..RouteOptions::default()
+        ..RouteInfoManagerOptions::default()
     };
     let mut routes = RouteInfoManager::default();
     broker("b", 0, "1:1", &["T", "rmq_sys_SYNC_BROKER_MEMBER_b"])

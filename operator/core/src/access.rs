@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Service;
 
-use crate::api::AccessType;
+use crate::api::ExternalAccessType;
 use crate::build::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent,
     NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT,
@@ -13,11 +13,11 @@ use crate::build::{
 use crate::names;
 use crate::plan::{ExternalAddresses, ObservedCluster, ObservedPod, desired_pods};
 use crate::ports::{external_ports, host_port};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// Finds the addresses in what Kubernetes reports of Services and pods.
 pub fn addresses(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     services: &[Service],
 ) -> ExternalAddresses {
@@ -51,20 +51,24 @@ pub fn addresses(
         let standard = Some((BROKER_PORT, BROKER_GRPC_PORT));
         let name_server = |port| Some((port, port));
         let address = match (access.r#type, is_broker) {
-            (AccessType::NodePort, _) => host(pod).zip(numbered),
-            (AccessType::HostPort, true) => {
+            (ExternalAccessType::NodePort, _) => host(pod).zip(numbered),
+            (ExternalAccessType::HostPort, true) => {
                 node(pod).zip(Some((BROKER_PORT, BROKER_GRPC_EXTERNAL_PORT)))
             }
-            (AccessType::HostPort, false) => node(pod).zip(name_server(NAME_SERVER_EXTERNAL_PORT)),
-            (AccessType::LoadBalancer, true) => ingress(pod).zip(standard),
-            (AccessType::LoadBalancer, false) => {
+            (ExternalAccessType::HostPort, false) => {
+                node(pod).zip(name_server(NAME_SERVER_EXTERNAL_PORT))
+            }
+            (ExternalAccessType::LoadBalancer, true) => ingress(pod).zip(standard),
+            (ExternalAccessType::LoadBalancer, false) => {
                 ingress(&names::name_server(&cluster.name)).zip(name_server(NAME_SERVER_PORT))
             }
-            (AccessType::ClusterIP, _) if access.host.is_some() => {
+            (ExternalAccessType::ClusterIP, _) if access.host.is_some() => {
                 access.host.clone().zip(numbered)
             }
-            (AccessType::ClusterIP, true) => observed.broker_ips.get(pod).cloned().zip(standard),
-            (AccessType::ClusterIP, false) => observed
+            (ExternalAccessType::ClusterIP, true) => {
+                observed.broker_ips.get(pod).cloned().zip(standard)
+            }
+            (ExternalAccessType::ClusterIP, false) => observed
                 .name_server_ip
                 .clone()
                 .zip(name_server(NAME_SERVER_PORT)),
@@ -103,7 +107,7 @@ pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, String> {
 
 /// The name servers that can be told: pod and IP.
 pub fn name_servers<'a>(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
 ) -> Vec<(&'a ObservedPod, &'a str)> {
     desired_pods(cluster)

@@ -6,13 +6,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use crate::api::{
-    BackupPhase, GroupBackupStatus, ReplicaRole, RocketBackup, RocketBackupStatus, RocketCluster,
+    BackupPhase, BrokerGroupBackupStatus, BrokerStatusRole, RocketBackup, RocketBackupStatus,
+    RocketCluster,
 };
 use crate::status::{ConditionUpdate, READY, condition, list};
 
 /// The broker that saves its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackupTarget {
+pub struct BackupSourcePod {
     /// Broker name.
     pub group: String,
     /// The pod of the master, or `None` while the group has none.
@@ -35,7 +36,7 @@ pub enum BackupProgress {
 pub fn targets(
     backup: &RocketBackup,
     cluster: Option<&RocketCluster>,
-) -> Result<Vec<BackupTarget>, String> {
+) -> Result<Vec<BackupSourcePod>, String> {
     let name = &backup.spec.cluster;
     let cluster =
         cluster.ok_or_else(|| format!("there is no RocketCluster {name} in this namespace"))?;
@@ -52,10 +53,10 @@ pub fn targets(
     let master = |group: &String| {
         let mut brokers = brokers.clone();
         brokers
-            .find(|b| b.name == *group && b.role == Some(ReplicaRole::Master))
+            .find(|b| b.name == *group && b.role == Some(BrokerStatusRole::Master))
             .map(|broker| broker.pod.clone())
     };
-    let target = |group: &String| BackupTarget {
+    let target = |group: &String| BackupSourcePod {
         group: group.clone(),
         pod: master(group),
     };
@@ -84,18 +85,20 @@ pub fn pending_status(backup: &RocketBackup, why: &str, now: &Time) -> RocketBac
 /// The status after the brokers have been asked.
 pub fn status_from_progress(
     backup: &RocketBackup,
-    responses: &[(BackupTarget, BackupProgress)],
+    responses: &[(BackupSourcePod, BackupProgress)],
     now: &Time,
 ) -> RocketBackupStatus {
     let (mut groups, mut waits) = (Vec::new(), Vec::new());
     for (target, response) in responses {
         match (response, &target.pod) {
-            (BackupProgress::Done { time, bytes }, Some(pod)) => groups.push(GroupBackupStatus {
-                name: target.group.clone(),
-                pod: pod.clone(),
-                time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
-                size: *bytes,
-            }),
+            (BackupProgress::Done { time, bytes }, Some(pod)) => {
+                groups.push(BrokerGroupBackupStatus {
+                    name: target.group.clone(),
+                    pod: pod.clone(),
+                    time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
+                    size: *bytes,
+                })
+            }
             (BackupProgress::Waits(Some(why)), Some(pod)) => waits.push(format!("{pod}: {why}")),
             (_, Some(pod)) => waits.push(format!("{pod} saves its store")),
             (_, None) => waits.push(format!("{} has no master", target.group)),
@@ -204,7 +207,7 @@ mod tests {
     #[test]
     fn a_backup_is_complete_when_all_groups_are_saved() {
         let now = Time(Timestamp::from_second(1_000_000).unwrap());
-        let target = |group: &str| BackupTarget {
+        let target = |group: &str| BackupSourcePod {
             group: group.to_owned(),
             pod: Some(format!("{group}0")),
         };

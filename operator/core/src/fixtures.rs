@@ -4,11 +4,11 @@
 use serde_json::{Value, json};
 
 use crate::build::{build, config_hash};
-use crate::plan::{ObservedCluster, ObservedPod, ServerReport, desired_pods};
-use crate::validate::{OperatorDefaults, ValidatedCluster, validate};
+use crate::plan::{ObservedCluster, ObservedPod, ObservedServerStatus, desired_pods};
+use crate::validate::{OperatorDefaults, ValidatedClusterSpec, validate};
 
 /// The cluster `demo` in the namespace `shop`.
-pub(crate) fn cluster(spec: Value) -> ValidatedCluster {
+pub(crate) fn cluster(spec: Value) -> ValidatedClusterSpec {
     let object = serde_json::from_value(json!({
         "apiVersion": "rocketcluster.io/v1alpha1",
         "kind": "RocketCluster",
@@ -20,7 +20,7 @@ pub(crate) fn cluster(spec: Value) -> ValidatedCluster {
 }
 
 /// All pods exist, run with their file, and are registered.
-pub(crate) fn healthy(cluster: &ValidatedCluster) -> ObservedCluster {
+pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
     let objects = build(cluster);
     let mut observed = ObservedCluster {
         stateful_sets: objects.stateful_sets.clone(),
@@ -45,15 +45,15 @@ pub(crate) fn healthy(cluster: &ValidatedCluster) -> ObservedCluster {
             uid: format!("uid-{}", wanted.pod),
             revision: Some("r1".to_owned()),
             ready: true,
-            server: Some(ServerReport {
+            server: Some(ObservedServerStatus {
                 config_hash: Some(config_hash(file.as_bytes())),
                 version: Some("V4_9_8".to_owned()),
                 registered: true,
-                ..ServerReport::default()
+                ..ObservedServerStatus::default()
             }),
             tls: cluster.security.tls.clone(),
             enforces_users: cluster.security.authentication
-                == Some(crate::api::SecurityMode::Enforcing),
+                == Some(crate::api::SecurityEnforcementMode::Enforcing),
             signs: (cluster.security.authentication.is_some() && file.contains("brokerName"))
                 .then_some(cluster.security.signs),
             name: wanted.pod,

@@ -1,7 +1,7 @@
 //! What the operator needs to know about the keys in `spec.broker.config`.
 
 use config::broker::{BrokerConfig, CLAMPED_KEYS, KEYS};
-use config::key::{ConfigKey, KeyMutability};
+use config::key::{ConfigKey, ConfigKeyMutability};
 
 /// The broker's key with this name. Former names do not count: a broker does not report them.
 pub fn broker_key(name: &str) -> Option<&'static ConfigKey<BrokerConfig>> {
@@ -10,7 +10,7 @@ pub fn broker_key(name: &str) -> Option<&'static ConfigKey<BrokerConfig>> {
 
 /// Whether the key can be changed in a running broker.
 pub fn is_dynamic(name: &str) -> bool {
-    broker_key(name).is_some_and(|key| key.change == KeyMutability::Dynamic)
+    broker_key(name).is_some_and(|key| key.change == ConfigKeyMutability::Dynamic)
 }
 
 /// Why this value is wrong for the key. `None` also for unknown keys, of which the broker warns.

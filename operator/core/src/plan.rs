@@ -4,7 +4,7 @@
 //! A plan has all objects to apply. Invariant: it restarts at most **one** pod of a group, and the
 //! next ones only when all pods are ready and registered again. Clusters with four groups or more
 //! restart brokers of several groups together. A change that is refused becomes a
-//! [`RejectedChange`], whose message appears in a condition and an event.
+//! [`RejectedSpecChange`], whose message appears in a condition and an event.
 //!
 //! Order of a rolling restart:
 //! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair
@@ -37,50 +37,50 @@ pub use dynamic_config::recorded_keys;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 pub use observed::{
-    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, ObservedSlave,
-    RaftMemberStatus, RaftPeerStatus, ReplicationStatus, RestartRequest, ServerReport,
+    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, ObservedRaftMember,
+    ObservedRaftPeer, ObservedServerStatus, ObservedSlave, PodRestartUrgency, ReplicationStatus,
 };
 pub use rebuild::REBUILD_REFUSED;
 pub use resize::QUORUM_AT_RISK;
 pub use security::effective_security;
 pub use update::settings_version;
 
-use self::group::{BrokerGroupState, MAX_LAG_BYTES, RaftGroupState, describe_lag};
-use self::parallel_restart::{CanaryStatus, RestartCandidate};
+use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup, ObservedRaftGroup, describe_lag};
+use self::parallel_restart::{RestartCanaryStatus, RestartCandidate};
 use self::scaling::ScalingPlan;
-use crate::api::{ClusterMode, ReplicaRole};
+use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{
-    CLAIM, ClusterComponent, ClusterObjects, LABEL_COMPONENT, config_hash, configured_role,
+    CLAIM, ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, config_hash, configured_role,
     replication_port,
 };
 use crate::names;
 use crate::upgrade_queue::PendingUpgrade;
-use crate::validate::{ValidatedCluster, size_bytes};
+use crate::validate::{ValidatedClusterSpec, size_bytes};
 
 /// A step that affects the availability of a group. A plan has one at most.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Disruption {
+pub enum DisruptivePlanStep {
     /// Restart one pod, or one broker each of several groups.
     Restart(Vec<PodRestart>),
     /// Restart a broker with an empty volume.
     Rebuild(PodRestart),
     /// Ask the leader of a dledger group to change its members.
-    ChangeMembers(MembershipStep),
+    ChangeMembers(PlannedMembershipStep),
 }
 
 impl ReconcilePlan {
     /// The pods to restart now.
     pub fn restarts(&self) -> &[PodRestart] {
         match &self.disruption {
-            Some(Disruption::Restart(pods)) => pods,
+            Some(DisruptivePlanStep::Restart(pods)) => pods,
             _ => &[],
         }
     }
 
     /// The membership change to request now.
-    pub fn member_step(&self) -> Option<&MembershipStep> {
+    pub fn member_step(&self) -> Option<&PlannedMembershipStep> {
         match &self.disruption {
-            Some(Disruption::ChangeMembers(step)) => Some(step),
+            Some(DisruptivePlanStep::ChangeMembers(step)) => Some(step),
             _ => None,
         }
     }
@@ -98,18 +98,18 @@ impl ReconcilePlan {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReconcilePlan {
     /// The cluster to carry out: the requested one without the refused changes.
-    pub cluster: ValidatedCluster,
+    pub cluster: ValidatedClusterSpec,
     /// All objects, to be applied in this order. All other objects of the cluster are to be
     /// deleted.
-    pub objects: ClusterObjects,
-    pub disruption: Option<Disruption>,
+    pub objects: DesiredKubeObjects,
+    pub disruption: Option<DisruptivePlanStep>,
     /// All pods with old settings, in the order in which they will restart.
     pub outdated: Vec<OutdatedPod>,
     /// What the next step is waiting for.
     pub waiting: Option<String>,
     /// Whether the next restart waits because it would leave a group without a majority.
     pub at_risk: bool,
-    pub refusals: Vec<RejectedChange>,
+    pub refusals: Vec<RejectedSpecChange>,
     /// Keys to set in running brokers.
     pub configure: Vec<BrokerConfigUpdate>,
     /// StatefulSets whose volumes should be larger.
@@ -126,17 +126,17 @@ pub struct ReconcilePlan {
 
 /// A change of the members of a dledger group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MembershipStep {
+pub struct PlannedMembershipStep {
     /// `brokerName`.
     pub group: String,
     /// The pod of the leader, which gets the request.
     pub leader: String,
-    pub change: MembershipChange,
+    pub change: PlannedMembershipChange,
     pub why: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MembershipChange {
+pub enum PlannedMembershipChange {
     /// The leadership is transferred to this member.
     Transfer { to: String },
     /// The member with this `host:port` is added.
@@ -145,7 +145,7 @@ pub enum MembershipChange {
     Remove { id: String },
 }
 
-impl std::fmt::Display for MembershipChange {
+impl std::fmt::Display for PlannedMembershipChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Transfer { to } => write!(f, "hands over to {to}"),
@@ -199,7 +199,7 @@ pub struct OutdatedPod {
 
 /// A requested change that is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RejectedChange {
+pub struct RejectedSpecChange {
     /// The reason of the condition.
     pub reason: &'static str,
     pub message: String,
@@ -216,7 +216,7 @@ pub struct DesiredPod {
 }
 
 /// Every pod of a cluster, in the order of a rolling restart as far as the ordinals determine it.
-pub fn desired_pods(cluster: &ValidatedCluster) -> Vec<DesiredPod> {
+pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
     if cluster.hibernated {
         return Vec::new();
     }
@@ -247,10 +247,10 @@ pub fn desired_pods(cluster: &ValidatedCluster) -> Vec<DesiredPod> {
 }
 
 /// Decides what may be done now.
-pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> ReconcilePlan {
+pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
     security::apply_effective_security(&mut cluster, observed);
-    let mut refusals: Vec<RejectedChange> = reject_dledger_switch(&cluster, observed)
+    let mut refusals: Vec<RejectedSpecChange> = reject_dledger_switch(&cluster, observed)
         .into_iter()
         .collect();
     let held = !refusals.is_empty();
@@ -259,12 +259,12 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
     let wanted_groups = cluster.broker.groups;
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let staged = if held {
-        resize::ResizePlan::default()
+        resize::BrokerGroupResizePlan::default()
     } else if cluster.hibernated {
         hibernate::keep_sizes(&mut cluster, observed);
-        resize::ResizePlan {
+        resize::BrokerGroupResizePlan {
             waiting: (observed.pods.first()).map(|pod| format!("{} is being stopped", pod.name)),
-            ..resize::ResizePlan::default()
+            ..resize::BrokerGroupResizePlan::default()
         }
     } else {
         resize::plan_resize(&mut cluster, observed)
@@ -288,7 +288,7 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
     let rebuilds = if acts {
         rebuild::decide(&cluster, observed, &roll, resizes)
     } else {
-        rebuild::RebuildPlan::default()
+        rebuild::ReplicaRebuildPlan::default()
     };
     refusals.extend(rebuilds.refusals);
     let restarts: Vec<_> = roll
@@ -299,9 +299,9 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
     ReconcilePlan {
         disruption: staged
             .step
-            .map(Disruption::ChangeMembers)
-            .or(rebuilds.next.map(Disruption::Rebuild))
-            .or((!restarts.is_empty()).then_some(Disruption::Restart(restarts)))
+            .map(DisruptivePlanStep::ChangeMembers)
+            .or(rebuilds.next.map(DisruptivePlanStep::Rebuild))
+            .or((!restarts.is_empty()).then_some(DisruptivePlanStep::Restart(restarts)))
             .filter(|_| acts),
         outdated: roll.outdated,
         at_risk: roll.at_risk,
@@ -328,9 +328,9 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
 /// Refuses a change to or from dledger, because the log formats differ. The API server refuses it,
 /// too, unless an old definition is installed.
 fn reject_dledger_switch(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-) -> Option<RejectedChange> {
+) -> Option<RejectedSpecChange> {
     let asked = replication_port(cluster.mode).0;
     let other = observed.stateful_sets.iter().find(|set| {
         let ports = || -> Option<bool> {
@@ -343,7 +343,7 @@ fn reject_dledger_switch(
         };
         ports().unwrap_or(false)
     })?;
-    Some(RejectedChange {
+    Some(RejectedSpecChange {
         reason: "ModeChangeRefused",
         message: format!(
             "{} runs {} dledger: to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate",
@@ -360,9 +360,9 @@ fn reject_dledger_switch(
 /// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec
 /// asks for larger volumes, the result says so.
 fn keep_claims(
-    objects: &mut ClusterObjects,
+    objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
-    refusals: &mut Vec<RejectedChange>,
+    refusals: &mut Vec<RejectedSpecChange>,
 ) -> Vec<VolumeExpansion> {
     let mut grow = Vec::new();
     for set in &mut objects.stateful_sets {
@@ -389,7 +389,7 @@ fn keep_claims(
                     claims: asked,
                 });
             } else if bytes < now {
-                refusals.push(RejectedChange {
+                refusals.push(RejectedSpecChange {
                     reason: "VolumeCannotShrink",
                     message: format!("the volumes of {name} have {from} and {to} are asked for: a volume cannot shrink; set storage.size to {from} or more"),
                 });
@@ -447,11 +447,11 @@ struct RollingRestartPlan {
 /// All pods that take part in a rolling restart, in order, and the state of the groups. Brokers
 /// that will be removed are left out: they need no restart, and others need not wait for them.
 fn restart_order(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-) -> (Vec<DesiredPod>, Vec<BrokerGroupState>) {
-    let groups: Vec<BrokerGroupState> = (0..cluster.broker.groups)
-        .map(|group| BrokerGroupState::observe(cluster, observed, group))
+) -> (Vec<DesiredPod>, Vec<ObservedBrokerGroup>) {
+    let groups: Vec<ObservedBrokerGroup> = (0..cluster.broker.groups)
+        .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
         .collect();
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
@@ -477,17 +477,17 @@ fn restart_order(
 }
 
 fn group_of<'a>(
-    groups: &'a [BrokerGroupState],
+    groups: &'a [ObservedBrokerGroup],
     wanted: &DesiredPod,
-) -> Option<&'a BrokerGroupState> {
+) -> Option<&'a ObservedBrokerGroup> {
     (wanted.component == ClusterComponent::Broker)
         .then(|| groups.iter().find(|group| group.group == wanted.group))
         .flatten()
 }
 
 fn plan_rolling_restart(
-    cluster: &ValidatedCluster,
-    objects: &ClusterObjects,
+    cluster: &ValidatedClusterSpec,
+    objects: &DesiredKubeObjects,
     observed: &ObservedCluster,
 ) -> RollingRestartPlan {
     let mut roll = RollingRestartPlan::default();
@@ -501,7 +501,7 @@ fn plan_rolling_restart(
     let mut unwell: Option<(ClusterComponent, PodRestart)> = None;
     let mut name_server: Option<PodRestart> = None;
     let mut brokers: Vec<RestartCandidate> = Vec::new();
-    let mut proven = CanaryStatus::default();
+    let mut proven = RestartCanaryStatus::default();
     // The first outdated and ready broker of a group.
     let mut follower: Option<(i32, PodRestart)> = None;
     // A step that has begun. Nothing restarts until it is done.
@@ -536,7 +536,7 @@ fn plan_rolling_restart(
             continue;
         };
         let is_master = group.is_some_and(|group| group.master.as_ref() == Some(name))
-            || configured_role(cluster.mode, wanted.ordinal) == Some(ReplicaRole::Master);
+            || configured_role(cluster.mode, wanted.ordinal) == Some(BrokerStatusRole::Master);
         let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
         let why = outdated(objects, pod, &revision).or_else(asked);
         // A broker that is behind serves nobody. If it has to restart anyway, pods before it need
@@ -559,7 +559,7 @@ fn plan_rolling_restart(
             pod: name.clone(),
             why: why.clone(),
         });
-        if pod.restart == Some(RestartRequest::Now) {
+        if pod.restart == Some(PodRestartUrgency::Now) {
             at_once.get_or_insert_with(|| PodRestart {
                 pod: name.clone(),
                 evict: false,
@@ -653,7 +653,7 @@ fn plan_rolling_restart(
 /// caught up. A member that does not count towards the majority now may restart at any time. If no
 /// leader answers, only a member that is not ready may restart.
 fn quorum_blocker(
-    group: &BrokerGroupState,
+    group: &ObservedBrokerGroup,
     wanted: &DesiredPod,
     pod: &ObservedPod,
 ) -> Option<String> {
@@ -664,7 +664,7 @@ fn quorum_blocker(
                 "{} is not restarted: without an answer from the leader of {} it is unknown how many of its {members} members are up and caught up, and {} are needed",
                 wanted.pod,
                 group.name,
-                RaftGroupState::quorum(members)
+                ObservedRaftGroup::quorum(members)
             )
         });
     };
@@ -730,7 +730,7 @@ impl PodAvailability {
 pub fn check_healthy(
     observed: &ObservedCluster,
     wanted: &DesiredPod,
-    group: Option<&BrokerGroupState>,
+    group: Option<&ObservedBrokerGroup>,
 ) -> Result<(), UnhealthyPod> {
     let name = &wanted.pod;
     let said = observed.events.get(name);
@@ -774,7 +774,7 @@ pub fn check_healthy(
 fn check_in_sync(
     wanted: &DesiredPod,
     says: &ReplicationStatus,
-    group: &BrokerGroupState,
+    group: &ObservedBrokerGroup,
 ) -> Result<(), UnhealthyPod> {
     let name = &wanted.pod;
     let Some(broker) = group.broker(wanted.ordinal) else {
@@ -788,13 +788,13 @@ fn check_in_sync(
     };
     match (role, says) {
         (_, ReplicationStatus::Member(_))
-        | (ReplicaRole::Master, ReplicationStatus::Master { .. })
-        | (ReplicaRole::Slave, ReplicationStatus::Slave { .. }) => {}
-        (ReplicaRole::Master, _) => {
+        | (BrokerStatusRole::Master, ReplicationStatus::Master { .. })
+        | (BrokerStatusRole::Slave, ReplicationStatus::Slave { .. }) => {}
+        (BrokerStatusRole::Master, _) => {
             return PodAvailability::Unknown
                 .because(format!("{name} does not report the state of its slaves"));
         }
-        (ReplicaRole::Slave, _) => {
+        (BrokerStatusRole::Slave, _) => {
             return PodAvailability::Unknown
                 .because(format!("{name} does not report the end of its log"));
         }
@@ -816,7 +816,7 @@ fn check_in_sync(
 }
 
 /// Why a pod is outdated, if it is.
-fn outdated(objects: &ClusterObjects, pod: &ObservedPod, revision: &str) -> Option<String> {
+fn outdated(objects: &DesiredKubeObjects, pod: &ObservedPod, revision: &str) -> Option<String> {
     if pod.revision.as_deref() != Some(revision) {
         return Some("its image or pod settings changed".to_owned());
     }

@@ -10,7 +10,7 @@ use rcgen::{
 use serde_json::json;
 
 use crate::names;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// The content of a Secret, by key. It has no `Debug`, so that it gets into no log.
 pub type SecretData = BTreeMap<String, String>;
@@ -161,7 +161,7 @@ pub fn generate_ca(cluster: &str, now: i64) -> Result<SecretData, rcgen::Error> 
 
 /// A new certificate for all servers of a cluster, signed by its authority.
 pub fn issue_certificate(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     authority: &SecretData,
     now: i64,
 ) -> Result<SecretData, rcgen::Error> {

@@ -21,24 +21,24 @@ use k8s_openapi::jiff::Timestamp;
 use self::remedies::with_remedy;
 pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
 use crate::api::{
-    BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, ReplicaRole,
-    RocketClusterStatus, ScaleInStatus, WaitStatus,
+    BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
+    NameServersStatus, RocketClusterStatus, ScaleInStatus,
 };
 use crate::build::{
     BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
     NAME_SERVER_PORT, configured_role,
 };
 use crate::names;
-use crate::plan::group::{BrokerGroupState, RaftGroupState};
+use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use crate::plan::{
-    DesiredPod, Disruption, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED,
+    DesiredPod, DisruptivePlanStep, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED,
     ReconcilePlan, UnhealthyPod, check_healthy, desired_pods, parallel_restart, settings_version,
     volume_size,
 };
 use crate::ports::host_port;
 pub use crate::upgrade_queue::UPDATE_PENDING;
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// The cluster works as requested.
 pub const READY: &str = "Ready";
@@ -119,8 +119,8 @@ pub fn status(
 ) -> RocketClusterStatus {
     let cluster = &plan.cluster;
     let wanted = desired_pods(cluster);
-    let groups: Vec<BrokerGroupState> = (0..cluster.broker.groups)
-        .map(|group| BrokerGroupState::observe(cluster, observed, group))
+    let groups: Vec<ObservedBrokerGroup> = (0..cluster.broker.groups)
+        .map(|group| ObservedBrokerGroup::observe(cluster, observed, group))
         .collect();
     let well = |w: &DesiredPod| healthy(observed, w, &groups);
     let count = |component: ClusterComponent| {
@@ -145,7 +145,7 @@ pub fn status(
     // `Ready` is about messages, so it does not depend on the console.
     waiting.extend(console::wait(cluster, observed, previous, now));
     // A planned restart takes the one member that a group can spare.
-    let to_spare: &[BrokerGroupState] = if rolls { &[] } else { &groups };
+    let to_spare: &[ObservedBrokerGroup] = if rolls { &[] } else { &groups };
     let mut degraded = degraded_condition(plan, observed, &wanted, to_spare, &waiting, now);
     let others = [
         scale_in::degraded_reason(plan, scale_in.as_ref(), now),
@@ -256,7 +256,7 @@ fn progressing_condition(
     } else if cluster.hibernated && plan.waiting.is_none() {
         let message = "spec.hibernated is true: no pod runs, and all volumes stay";
         ConditionUpdate::new(PROGRESSING, false, "Hibernated", message)
-    } else if let Some(Disruption::Rebuild(rebuild)) = &plan.disruption {
+    } else if let Some(DisruptivePlanStep::Rebuild(rebuild)) = &plan.disruption {
         let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
         ConditionUpdate::new(PROGRESSING, true, ROLLING, message)
     } else if let [restart, others @ ..] = plan.restarts() {
@@ -312,7 +312,7 @@ fn progressing_condition(
 }
 
 fn name_servers_status(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     ready: usize,
 ) -> NameServersStatus {
@@ -340,11 +340,14 @@ fn name_servers_status(
     }
 }
 
-fn grpc_status(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Option<GrpcStatus> {
+fn grpc_status(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Option<GrpcEndpointStatus> {
     (cluster.broker.groups > 0).then(|| {
         let group = names::broker_group(&cluster.name, 0);
         let host = names::service_host(&group, &cluster.namespace);
-        GrpcStatus {
+        GrpcEndpointStatus {
             address: format!("{host}:{BROKER_GRPC_PORT}"),
             external_address: observed.external.grpc_endpoints(),
         }
@@ -352,7 +355,7 @@ fn grpc_status(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Option
 }
 
 /// Whether the first broker of each group is ready. It has what was restored; the others copy it.
-fn has_started(cluster: &ValidatedCluster, brokers: &[BrokerStatus]) -> bool {
+fn has_started(cluster: &ValidatedClusterSpec, brokers: &[BrokerStatus]) -> bool {
     !brokers.is_empty()
         && (0..cluster.broker.groups)
             .map(|group| names::broker_pod(&cluster.name, group, 0))
@@ -370,7 +373,7 @@ fn overdue_backups(observed: &ObservedCluster) -> Option<(&'static str, String)>
 }
 
 /// What users have asked for that differs from normal operation, a sentence each.
-fn overrides(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Vec<String> {
+fn overrides(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Vec<String> {
     let mut all = Vec::new();
     if cluster.paused {
         all.push("the cluster is paused: the operator changes nothing".to_owned());
@@ -414,10 +417,10 @@ pub fn reports_rolling(status: Option<&RocketClusterStatus>) -> bool {
 /// Whether the unhealthy pods are what a planned restart causes: no more pods are away than restart
 /// together. Others may be not ready for a moment, because they have no master or no name server.
 fn is_planned(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     unwell: &[(&DesiredPod, String)],
-    waiting: &[WaitStatus],
+    waiting: &[ClusterWaitStatus],
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> bool {
@@ -436,7 +439,7 @@ fn is_planned(
         && in_time
 }
 
-fn elapsed_seconds(wait: &WaitStatus, now: &Time) -> i64 {
+fn elapsed_seconds(wait: &ClusterWaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
 }
 
@@ -631,7 +634,7 @@ pub(crate) fn condition(
 fn healthy(
     observed: &ObservedCluster,
     wanted: &DesiredPod,
-    groups: &[BrokerGroupState],
+    groups: &[ObservedBrokerGroup],
 ) -> Result<(), UnhealthyPod> {
     let group = (wanted.component == ClusterComponent::Broker)
         .then(|| groups.iter().find(|group| group.group == wanted.group))
@@ -646,7 +649,7 @@ fn waits(
     unwell: &[(&DesiredPod, String)],
     previous: Option<&RocketClusterStatus>,
     now: &Time,
-) -> Vec<WaitStatus> {
+) -> Vec<ClusterWaitStatus> {
     let pods = unwell.iter().map(|(w, why)| (w.pod.clone(), why.clone()));
     // There is no wait if the cluster is paused or the change was refused.
     let step = plan.waiting.as_ref().filter(|step| {
@@ -665,12 +668,12 @@ fn wait(
     message: &str,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
-) -> WaitStatus {
+) -> ClusterWaitStatus {
     let before = previous
         .iter()
         .flat_map(|status| &status.waiting)
         .find(|wait| wait.r#for == what);
-    WaitStatus {
+    ClusterWaitStatus {
         since: before.map_or_else(|| now.clone(), |wait| wait.since.clone()),
         message: message.chars().take(MAX_MESSAGE_CHARS).collect(),
         r#for: what,
@@ -682,8 +685,8 @@ fn degraded_condition(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
     wanted: &[DesiredPod],
-    groups: &[BrokerGroupState],
-    waiting: &[WaitStatus],
+    groups: &[ObservedBrokerGroup],
+    waiting: &[ClusterWaitStatus],
     now: &Time,
 ) -> ConditionUpdate {
     let mut reason = plan.refusals.first().map(|refusal| refusal.reason);
@@ -785,7 +788,7 @@ fn remedy(
 /// Names dledger groups that cannot lose one more member. Kubernetes refuses to evict their pods.
 fn groups_at_minimum_quorum(
     plan: &ReconcilePlan,
-    groups: &[BrokerGroupState],
+    groups: &[ObservedBrokerGroup],
     is_missing: impl Fn(&str) -> bool,
 ) -> Option<String> {
     if plan.member_step().is_some() {
@@ -797,7 +800,7 @@ fn groups_at_minimum_quorum(
         .filter_map(|group| {
             let elected = group.elected.as_ref()?;
             let (there, all) = (elected.active.len(), elected.voters.len());
-            let needed = RaftGroupState::quorum(all);
+            let needed = ObservedRaftGroup::quorum(all);
             (all > 1 && there <= needed && there < all).then(|| {
                 format!(
                     "{there} of the {all} members of {} are up and caught up, and {needed} are needed: none may be stopped or drained until another is back",
@@ -810,7 +813,7 @@ fn groups_at_minimum_quorum(
 }
 
 /// How many brokers have everything their master has, of all brokers in groups with copies.
-fn in_sync<'a>(groups: impl IntoIterator<Item = &'a BrokerGroupState>) -> Option<String> {
+fn in_sync<'a>(groups: impl IntoIterator<Item = &'a ObservedBrokerGroup>) -> Option<String> {
     let copies: Vec<_> = groups
         .into_iter()
         .filter(|group| group.brokers.len() > 1)
@@ -831,16 +834,16 @@ fn truncated_list(all: Vec<String>) -> Option<String> {
     (!all.is_empty()).then(|| format!("{named}{more}"))
 }
 
-fn masters(groups: &[BrokerGroupState]) -> Option<String> {
+fn masters(groups: &[ObservedBrokerGroup]) -> Option<String> {
     truncated_list(groups.iter().filter_map(|g| g.master.clone()).collect())
 }
 
-fn terms(groups: &[BrokerGroupState]) -> Option<String> {
+fn terms(groups: &[ObservedBrokerGroup]) -> Option<String> {
     let elected = groups.iter().filter_map(|g| g.elected.as_ref());
     truncated_list(elected.map(|elected| elected.term.to_string()).collect())
 }
 
-fn group_status(group: &BrokerGroupState) -> BrokerGroupStatus {
+fn group_status(group: &ObservedBrokerGroup) -> BrokerGroupStatus {
     let elected = group.elected.as_ref();
     BrokerGroupStatus {
         name: group.name.clone(),
@@ -903,7 +906,7 @@ fn broker_status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
     wanted: &DesiredPod,
-    groups: &[BrokerGroupState],
+    groups: &[ObservedBrokerGroup],
     ready: bool,
 ) -> BrokerStatus {
     let group = groups.iter().find(|group| group.group == wanted.group);
@@ -916,7 +919,9 @@ fn broker_status(
         pod: wanted.pod.clone(),
         role: standing.and_then(|standing| standing.role),
         broker_id: match configured_role(plan.cluster.mode, wanted.ordinal) {
-            Some(ReplicaRole::Master | ReplicaRole::Slave) => Some(i64::from(wanted.ordinal)),
+            Some(BrokerStatusRole::Master | BrokerStatusRole::Slave) => {
+                Some(i64::from(wanted.ordinal))
+            }
             None => report.and_then(|report| report.broker_id),
         },
         lag_bytes: standing.filter(|_| copies).and_then(|s| s.lag_bytes),

@@ -16,28 +16,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use protocol::body::{PERM_READ, PERM_WRITE, PolicyEntryInfo};
 
+pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
-pub use self::patch::{MetadataEntry, UserAccount};
 use crate::api::{
-    CleanupPolicy, MessageType, MetadataResourceStatus, RetentionPolicy, RocketConsumerGroup,
-    RocketTopic, RocketUser, RocketUserSpec, TopicPermission,
+    CleanupPolicy, MessageType, MetadataResourceStatus, RocketConsumerGroup, RocketTopic,
+    RocketUser, RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
 use crate::plan::scaling::{FIFO, TopicSummary};
 use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition, list};
 
 /// Topics, consumer groups or users of a broker, by name.
-pub type MetadataTable = BTreeMap<String, MetadataEntry>;
+pub type BrokerMetadataTable = BTreeMap<String, BrokerMetadataEntry>;
 
 /// What an object stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum MetadataKind {
+pub enum MetadataResourceKind {
     Topic,
     ConsumerGroup,
     User,
 }
 
-impl MetadataKind {
+impl MetadataResourceKind {
     /// For messages.
     pub fn noun(self) -> &'static str {
         match self {
@@ -76,7 +76,7 @@ pub struct DesiredMetadata {
     pub name: String,
     /// The fields that the spec has.
     patch: MetadataPatch,
-    pub when_deleted: RetentionPolicy,
+    pub when_deleted: VolumeRetentionPolicy,
     /// The Secret of a user. Its password becomes part of the patch.
     pub secret: Option<String>,
     /// Why the brokers cannot get it yet, as a sentence: only the user can help.
@@ -85,15 +85,15 @@ pub struct DesiredMetadata {
 }
 
 /// A kind of object that stands for something in the brokers.
-pub trait MetadataResource {
-    const KIND: MetadataKind;
+pub trait MetadataCustomResource {
+    const KIND: MetadataResourceKind;
     /// The name of its RocketCluster.
     fn cluster(&self) -> &str;
     fn declaration(&self) -> DesiredMetadata;
 }
 
-impl MetadataResource for RocketTopic {
-    const KIND: MetadataKind = MetadataKind::Topic;
+impl MetadataCustomResource for RocketTopic {
+    const KIND: MetadataResourceKind = MetadataResourceKind::Topic;
 
     fn cluster(&self) -> &str {
         &self.spec.cluster
@@ -133,8 +133,8 @@ impl MetadataResource for RocketTopic {
     }
 }
 
-impl MetadataResource for RocketConsumerGroup {
-    const KIND: MetadataKind = MetadataKind::ConsumerGroup;
+impl MetadataCustomResource for RocketConsumerGroup {
+    const KIND: MetadataResourceKind = MetadataResourceKind::ConsumerGroup;
 
     fn cluster(&self) -> &str {
         &self.spec.cluster
@@ -163,7 +163,7 @@ fn declaration(
     meta: &ObjectMeta,
     name: Option<&String>,
     patch: MetadataPatch,
-    when_deleted: RetentionPolicy,
+    when_deleted: VolumeRetentionPolicy,
     status: Option<&MetadataResourceStatus>,
 ) -> DesiredMetadata {
     let object = meta.name.clone().unwrap_or_default();
@@ -181,8 +181,8 @@ fn declaration(
     }
 }
 
-impl MetadataResource for RocketUser {
-    const KIND: MetadataKind = MetadataKind::User;
+impl MetadataCustomResource for RocketUser {
+    const KIND: MetadataResourceKind = MetadataResourceKind::User;
 
     fn cluster(&self) -> &str {
         &self.spec.cluster
@@ -203,7 +203,7 @@ impl MetadataResource for RocketUser {
                 &self.metadata,
                 spec.user.as_ref(),
                 patch,
-                RetentionPolicy::Delete,
+                VolumeRetentionPolicy::Delete,
                 self.status.as_ref(),
             )
         }
@@ -274,7 +274,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
             super_user: true,
             permissions: None,
         }),
-        when_deleted: RetentionPolicy::Retain,
+        when_deleted: VolumeRetentionPolicy::Retain,
         secret: None,
         problem: None,
         status: None,
@@ -303,7 +303,7 @@ pub struct BrokerGroupMetadata {
     /// The broker name.
     pub name: String,
     /// What its master has under the names of the objects and notes, or why it cannot be read.
-    pub table: Result<MetadataTable, String>,
+    pub table: Result<BrokerMetadataTable, String>,
     /// For the topics of [`shrinking`]: the number of queues up to the last one that has messages.
     pub in_use: BTreeMap<String, i32>,
     /// It is being removed, so nothing new is created there.
@@ -313,7 +313,7 @@ pub struct BrokerGroupMetadata {
 }
 
 impl BrokerGroupMetadata {
-    pub fn new(name: &str, table: Result<MetadataTable, String>) -> Self {
+    pub fn new(name: &str, table: Result<BrokerMetadataTable, String>) -> Self {
         Self {
             name: name.to_owned(),
             table,
@@ -341,35 +341,35 @@ pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[Str
     }
 }
 
-fn is_ordered(row: &MetadataEntry) -> bool {
+fn is_ordered(row: &BrokerMetadataEntry) -> bool {
     row.as_topic()
         .is_some_and(|topic| TopicSummary::from(topic).ordered)
 }
 
 /// What has to be done.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct MetadataPlan {
+pub struct MetadataReconcilePlan {
     /// The names that are deleted when their objects are gone. They have to be noted before
     /// anything is changed.
     pub notes: BTreeSet<String>,
-    pub changes: Vec<MetadataChange>,
-    pub deletions: Vec<MetadataDeletion>,
+    pub changes: Vec<PlannedMetadataChange>,
+    pub deletions: Vec<PlannedMetadataDeletion>,
 }
 
 /// A row that a broker has to create or change.
 #[derive(Clone, Debug, PartialEq)]
-pub struct MetadataChange {
+pub struct PlannedMetadataChange {
     /// The broker name.
     pub broker: String,
     pub name: String,
     /// `None` if the broker does not have it.
-    pub before: Option<MetadataEntry>,
-    pub after: MetadataEntry,
+    pub before: Option<BrokerMetadataEntry>,
+    pub after: BrokerMetadataEntry,
 }
 
 /// A topic or consumer group whose object was deleted.
 #[derive(Clone, Debug, PartialEq)]
-pub struct MetadataDeletion {
+pub struct PlannedMetadataDeletion {
     pub name: String,
     /// The broker names that have it.
     pub brokers: Vec<String>,
@@ -379,23 +379,23 @@ pub struct MetadataDeletion {
 
 /// Decides what the brokers have to change. `noted` are the notes of the last plan.
 pub fn plan(
-    kind: MetadataKind,
+    kind: MetadataResourceKind,
     declarations: &[DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
     noted: &BTreeSet<String>,
-) -> MetadataPlan {
+) -> MetadataReconcilePlan {
     let owners = owners(declarations);
-    let mut plan = MetadataPlan::default();
+    let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in &owners {
-        if owner.when_deleted == RetentionPolicy::Delete {
+        if owner.when_deleted == VolumeRetentionPolicy::Delete {
             plan.notes.insert((*name).to_owned());
         }
         for broker in brokers {
             let Ok(table) = &broker.table else { continue };
             let before = table.get(*name);
             // Until a group is gone, consumers read from it.
-            let is_left_out =
-                broker.leaves && kind != MetadataKind::User || broker.without.contains(*name);
+            let is_left_out = broker.leaves && kind != MetadataResourceKind::User
+                || broker.without.contains(*name);
             let is_impossible =
                 owner.problem.is_some() || owner.patch.conflicting_cleanup_policy(before).is_some();
             if before.is_none() && is_left_out || is_impossible {
@@ -404,7 +404,7 @@ pub fn plan(
             let in_use = broker.in_use.get(*name).copied();
             let after = owner.patch.apply(name, before, in_use);
             if before != Some(&after) {
-                plan.changes.push(MetadataChange {
+                plan.changes.push(PlannedMetadataChange {
                     broker: broker.name.clone(),
                     name: (*name).to_owned(),
                     before: before.cloned(),
@@ -422,7 +422,7 @@ pub fn plan(
             let table = broker.table.as_ref();
             table.is_ok_and(|table| table.contains_key(name))
         };
-        plan.deletions.push(MetadataDeletion {
+        plan.deletions.push(PlannedMetadataDeletion {
             name: name.clone(),
             brokers: brokers.iter().filter(has).map(|b| b.name.clone()).collect(),
             everywhere: brokers.iter().all(|broker| broker.table.is_ok()),
@@ -446,7 +446,7 @@ fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> 
 
 /// The topics that have more queues to read than their objects ask for. Before these queues are
 /// taken away, somebody has to find out which of them still have messages.
-pub fn shrinking(declarations: &[DesiredMetadata], table: &MetadataTable) -> Vec<String> {
+pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) -> Vec<String> {
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
         let wanted = owner.patch.queues()?;
         let there = table.get(name)?.as_topic()?;
@@ -462,7 +462,7 @@ pub fn shrinking(declarations: &[DesiredMetadata], table: &MetadataTable) -> Vec
 
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChangeFailure {
+pub struct MetadataChangeFailure {
     /// The broker has answered that it does not make this change. Otherwise the next attempt may
     /// work.
     pub refused: bool,
@@ -470,11 +470,11 @@ pub struct ChangeFailure {
 }
 
 /// The changes that were not made, by broker name and name.
-pub type ChangeFailures = BTreeMap<(String, String), ChangeFailure>;
+pub type MetadataChangeFailures = BTreeMap<(String, String), MetadataChangeFailure>;
 
 /// Why nothing can be done for a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BlockedReason {
+pub struct MetadataReconcileBlocker {
     pub reason: &'static str,
     /// A sentence.
     pub message: String,
@@ -483,7 +483,7 @@ pub struct BlockedReason {
 /// The status of an object while nothing can be done.
 pub fn blocked_status(
     declaration: &DesiredMetadata,
-    held: &BlockedReason,
+    held: &MetadataReconcileBlocker,
     now: &Time,
 ) -> MetadataResourceStatus {
     let ready = ConditionUpdate::new(READY, false, held.reason, &held.message);
@@ -498,11 +498,11 @@ pub fn blocked_status(
 
 /// The status of an object after the changes of a plan were made, other than `failures`.
 pub fn status(
-    kind: MetadataKind,
+    kind: MetadataResourceKind,
     declaration: &DesiredMetadata,
     all: &[DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
-    failures: &ChangeFailures,
+    failures: &MetadataChangeFailures,
     now: &Time,
 ) -> MetadataResourceStatus {
     let (name, noun) = (&declaration.name, kind.noun());

@@ -8,7 +8,7 @@ use k8s_openapi::jiff::civil::{Time, Weekday};
 use k8s_openapi::jiff::tz::TimeZone;
 use k8s_openapi::jiff::{Timestamp, ToSpan};
 
-use crate::api::{DayOfWeek, MaintenanceWindow, RocketCluster, UpdatePolicy, UpdatesSpec};
+use crate::api::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, RocketCluster, UpdatePolicy};
 
 /// Condition: the pods still have the settings of another version of the operator.
 pub const UPDATE_PENDING: &str = "UpdatePending";
@@ -71,7 +71,7 @@ fn reason(cluster: &RocketCluster) -> Option<&str> {
 
 /// Why a cluster itself does not let the update begin now.
 pub fn policy_blocker(
-    updates: &UpdatesSpec,
+    updates: &ClusterUpdatesSpec,
     update: &PendingUpgrade,
     settled: bool,
     now: Timestamp,

@@ -15,12 +15,13 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::security::{PasswordRotation, SecuritySettings, TlsSettings};
+pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
-    AccessSpec, AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ConfigProperties,
-    ConsoleIngressSpec, ConsoleSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS,
-    MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides, PullPolicy, RestoreSpec,
-    RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityMode, StorageSpec, UpdatesSpec,
+    AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
+    ConsoleIngressSpec, ConsoleSpec, ExternalAccessSpec, MAX_GROUPS, MAX_NAME_LENGTH,
+    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides, PullPolicy,
+    RestoreSpec, RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityEnforcementMode,
+    StorageSpec,
 };
 use crate::keys;
 use crate::names::{self, BACKUP, RESTORE, TLS_VOLUMES};
@@ -63,7 +64,7 @@ impl Default for OperatorDefaults {
 
 /// A RocketCluster that passed all checks.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ValidatedCluster {
+pub struct ValidatedClusterSpec {
     pub name: String,
     pub namespace: String,
     /// `None` without an API server; then the objects have no owner.
@@ -72,9 +73,9 @@ pub struct ValidatedCluster {
     pub mode: ClusterMode,
     /// `brokerClusterName`.
     pub cluster_name: String,
-    pub name_server: ValidatedNameServer,
-    pub broker: ValidatedBroker,
-    pub console: Option<ValidatedConsole>,
+    pub name_server: ValidatedNameServerSpec,
+    pub broker: ValidatedBrokerSpec,
+    pub console: Option<ValidatedConsoleSpec>,
     pub security: SecuritySettings,
     pub pull_policy: PullPolicy,
     pub paused: bool,
@@ -82,7 +83,7 @@ pub struct ValidatedCluster {
     /// Additional labels of all objects.
     pub labels: BTreeMap<String, String>,
     pub network_policy: NetworkPolicySpec,
-    pub access: Option<AccessSpec>,
+    pub access: Option<ExternalAccessSpec>,
     pub operator_namespace: String,
     /// What the user asks for the pods, without defaults.
     pub asked: SpecHash,
@@ -91,7 +92,7 @@ pub struct ValidatedCluster {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct ValidatedNameServer {
+pub struct ValidatedNameServerSpec {
     pub replicas: i32,
     pub image: String,
     pub config: BTreeMap<String, String>,
@@ -101,14 +102,14 @@ pub struct ValidatedNameServer {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct ValidatedBroker {
+pub struct ValidatedBrokerSpec {
     pub groups: i32,
     /// The requested number of brokers in a group. [`Self::replicas`] is the current one.
     pub replicas_per_group: i32,
     /// Groups whose size is still on the way to the requested one. Only [`crate::plan`] sets this.
     pub staged: BTreeMap<i32, i32>,
     /// Groups that take no new messages, with the reason. Only [`crate::plan`] sets this.
-    pub closed: BTreeMap<i32, GroupCloseReason>,
+    pub closed: BTreeMap<i32, BrokerGroupCloseReason>,
     pub scale_in: ScaleInSpec,
     /// Ordered topics that also use new groups.
     pub rebalance_topics: BTreeSet<String>,
@@ -131,7 +132,7 @@ pub struct ValidatedBroker {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct ValidatedConsole {
+pub struct ValidatedConsoleSpec {
     pub image: String,
     /// Its pages may change the cluster.
     pub allow_changes: bool,
@@ -146,14 +147,14 @@ pub struct ValidatedConsole {
 
 /// Why a whole group takes no new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum GroupCloseReason {
+pub enum BrokerGroupCloseReason {
     /// It is new and does not have all topics and consumer groups yet.
     Joining,
     /// It will be removed.
     Leaving,
 }
 
-impl GroupCloseReason {
+impl BrokerGroupCloseReason {
     /// The value of [`crate::build::ANNOTATION_CLOSED`].
     pub fn as_str(self) -> &'static str {
         match self {
@@ -169,7 +170,7 @@ impl GroupCloseReason {
     }
 }
 
-impl ValidatedBroker {
+impl ValidatedBrokerSpec {
     /// The number of brokers that a group should have now.
     pub fn replicas(&self, group: i32) -> i32 {
         self.staged
@@ -181,13 +182,13 @@ impl ValidatedBroker {
 
 /// One mistake in a spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FieldError {
+pub struct SpecFieldError {
     /// `spec.broker.config.brokerName`
     pub path: String,
     pub message: String,
 }
 
-impl fmt::Display for FieldError {
+impl fmt::Display for SpecFieldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.path, self.message)
     }
@@ -195,7 +196,7 @@ impl fmt::Display for FieldError {
 
 /// All mistakes in a RocketCluster; never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InvalidSpec(pub Vec<FieldError>);
+pub struct InvalidSpec(pub Vec<SpecFieldError>);
 
 impl fmt::Display for InvalidSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -288,8 +289,8 @@ const NAME_SERVER_OWNED: &[(&str, &str)] = &[
 pub fn validate(
     cluster: &RocketCluster,
     defaults: &OperatorDefaults,
-) -> Result<ValidatedCluster, InvalidSpec> {
-    let mut problems = FieldErrors::default();
+) -> Result<ValidatedClusterSpec, InvalidSpec> {
+    let mut problems = SpecFieldErrors::default();
     let spec = &cluster.spec;
     let mode = spec.mode;
 
@@ -349,7 +350,7 @@ pub fn validate(
         .unwrap_or_else(|| defaults.repository.clone());
     let repository = repository.trim_end_matches('/');
     let tag = image.tag.unwrap_or_else(|| defaults.tag.clone());
-    Ok(ValidatedCluster {
+    Ok(ValidatedClusterSpec {
         name,
         namespace: cluster
             .metadata
@@ -360,7 +361,7 @@ pub fn validate(
         generation: cluster.metadata.generation,
         mode,
         cluster_name,
-        name_server: ValidatedNameServer {
+        name_server: ValidatedNameServerSpec {
             replicas: name_servers,
             image: format!("{repository}/mqnamesrv:{tag}"),
             config: name_server_config,
@@ -368,7 +369,7 @@ pub fn validate(
             resources: spec.name_server.resources.clone(),
             pod: with_defaults(&spec.name_server.pod, defaults),
         },
-        broker: ValidatedBroker {
+        broker: ValidatedBrokerSpec {
             groups,
             replicas_per_group: replicas,
             staged: BTreeMap::new(),
@@ -398,12 +399,12 @@ pub fn validate(
             resources: spec.broker.resources.clone(),
             pod: with_defaults(&spec.broker.pod, defaults),
         },
-        console: spec.console.as_ref().map(|console| ValidatedConsole {
+        console: spec.console.as_ref().map(|console| ValidatedConsoleSpec {
             image: format!("{repository}/rocketctl:{tag}"),
             allow_changes: console.allow_changes,
             sign_in: console
                 .sign_in
-                .unwrap_or(security.authentication == Some(SecurityMode::Enforcing)),
+                .unwrap_or(security.authentication == Some(SecurityEnforcementMode::Enforcing)),
             proxy: console.proxy.clone(),
             ingress: console.ingress.clone(),
             resources: console.resources.clone(),
@@ -423,7 +424,7 @@ pub fn validate(
 }
 
 /// Returns the number of broker groups.
-fn check_groups(cluster: &RocketCluster, problems: &mut FieldErrors) -> i32 {
+fn check_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
     let (spec, mode) = (&cluster.spec, cluster.spec.mode);
     // A number that was left out is no wish to remove groups.
     let there = match mode {
@@ -443,7 +444,7 @@ fn check_groups(cluster: &RocketCluster, problems: &mut FieldErrors) -> i32 {
 }
 
 /// Returns the number of brokers in a group.
-fn check_replicas(spec: &RocketClusterSpec, problems: &mut FieldErrors) -> i32 {
+fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i32 {
     let mode = spec.mode;
     let replicas = spec
         .broker
@@ -478,7 +479,7 @@ fn check_replicas(spec: &RocketClusterSpec, problems: &mut FieldErrors) -> i32 {
 /// Removes `shutdownDrainMs` from the user's keys, because `build` always writes it.
 fn take_shutdown_drain_ms(
     config: &mut BTreeMap<String, String>,
-    problems: &mut FieldErrors,
+    problems: &mut SpecFieldErrors,
 ) -> u32 {
     let Some(text) = config.remove("shutdownDrainMs") else {
         return DEFAULT_SHUTDOWN_DRAIN_MS;
@@ -494,7 +495,7 @@ fn take_shutdown_drain_ms(
 }
 
 /// Checks the volumes, pods and containers of all components.
-fn check_workloads(spec: &RocketClusterSpec, problems: &mut FieldErrors) {
+fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     check_storage(
         "spec.nameServer.storage",
         &spec.name_server.storage,
@@ -519,7 +520,7 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut FieldErrors) {
     }
 }
 
-fn check_access(spec: &RocketClusterSpec, groups: i32, problems: &mut FieldErrors) {
+fn check_access(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldErrors) {
     let last_port = spec
         .access
         .as_ref()
@@ -538,7 +539,7 @@ fn check_fenced(
     spec: &RocketClusterSpec,
     groups: i32,
     replicas: i32,
-    problems: &mut FieldErrors,
+    problems: &mut SpecFieldErrors,
 ) {
     for pod in &spec.broker.fenced {
         let prefix = format!("{name}-broker-");
@@ -564,7 +565,7 @@ fn check_replication_keys(
     mode: ClusterMode,
     replicas: i32,
     config: &BTreeMap<String, String>,
-    problems: &mut FieldErrors,
+    problems: &mut SpecFieldErrors,
 ) {
     if mode == ClusterMode::MasterSlaveSync {
         for key in ["inSyncReplicas", "minInSyncReplicas"] {
@@ -596,11 +597,11 @@ fn check_replication_keys(
 }
 
 #[derive(Default)]
-struct FieldErrors(Vec<FieldError>);
+struct SpecFieldErrors(Vec<SpecFieldError>);
 
-impl FieldErrors {
+impl SpecFieldErrors {
     fn add(&mut self, path: impl Into<String>, sentence: impl Into<String>) {
-        self.0.push(FieldError {
+        self.0.push(SpecFieldError {
             path: path.into(),
             message: sentence.into(),
         });
@@ -621,7 +622,7 @@ impl FieldErrors {
     }
 }
 
-fn check_name(name: &str, problems: &mut FieldErrors) {
+fn check_name(name: &str, problems: &mut SpecFieldErrors) {
     if name.is_empty() {
         problems.add("metadata.name", "is missing");
         return;
@@ -643,7 +644,7 @@ fn check_name(name: &str, problems: &mut FieldErrors) {
 
 /// Upstream's rule for topic names. It also applies to cluster and broker names, because each has a
 /// topic of its own.
-fn check_rocketmq_name(path: &str, name: &str, problems: &mut FieldErrors) {
+fn check_rocketmq_name(path: &str, name: &str, problems: &mut SpecFieldErrors) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '_' | '-');
     if name.is_empty() || name.len() > 127 || !name.chars().all(allowed) {
         problems.add(
@@ -657,7 +658,7 @@ fn check_config(
     path: &str,
     config: &ConfigProperties,
     owned: &[(&str, &str)],
-    problems: &mut FieldErrors,
+    problems: &mut SpecFieldErrors,
 ) -> BTreeMap<String, String> {
     let mut checked = BTreeMap::new();
     for (key, value) in &config.0 {
@@ -756,7 +757,7 @@ pub fn size_bytes(text: &str) -> Option<u128> {
     Some(thousandths.checked_mul(factor)?.div_ceil(scale))
 }
 
-fn check_storage(path: &str, storage: &StorageSpec, problems: &mut FieldErrors) {
+fn check_storage(path: &str, storage: &StorageSpec, problems: &mut SpecFieldErrors) {
     match size_bytes(&storage.size) {
         None => problems.add(
             format!("{path}.size"),
@@ -768,14 +769,19 @@ fn check_storage(path: &str, storage: &StorageSpec, problems: &mut FieldErrors) 
 }
 
 /// A field that adds a container to the pods takes its name from the user's sidecars.
-fn check_container_name(name: &str, field: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
+fn check_container_name(
+    name: &str,
+    field: &str,
+    pod: &PodOverrides,
+    problems: &mut SpecFieldErrors,
+) {
     if pod.sidecars.iter().any(|sidecar| sidecar.name == name) {
         let sentence = format!("with spec.broker.{field}, the name {name} belongs to the operator");
         problems.add("spec.broker.pod.sidecars", sentence);
     }
 }
 
-fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut FieldErrors) {
+fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     check_container_name(RESTORE, "restore", pod, problems);
     if pod.volumes.iter().any(|volume| volume.name == RESTORE) {
         let sentence =
@@ -807,7 +813,7 @@ fn check_security(
     name: &str,
     spec: &RocketClusterSpec,
     security: &SecuritySettings,
-    problems: &mut FieldErrors,
+    problems: &mut SpecFieldErrors,
 ) {
     let mut refuse = |config: &ConfigProperties, path: &str, keys: &[&str], owner: &str| {
         let given = |key: &&&str| config.0.keys().any(|given| given.eq_ignore_ascii_case(key));
@@ -860,7 +866,7 @@ fn check_security(
     }
 }
 
-fn check_windows(updates: &UpdatesSpec, problems: &mut FieldErrors) {
+fn check_windows(updates: &ClusterUpdatesSpec, problems: &mut SpecFieldErrors) {
     for (at, window) in updates.maintenance_windows.iter().enumerate() {
         let path = format!("spec.updates.maintenanceWindows[{at}]");
         if let Some(zone) = &window.time_zone
@@ -873,7 +879,7 @@ fn check_windows(updates: &UpdatesSpec, problems: &mut FieldErrors) {
     }
 }
 
-fn check_console(console: &ConsoleSpec, problems: &mut FieldErrors) {
+fn check_console(console: &ConsoleSpec, problems: &mut SpecFieldErrors) {
     check_pod("spec.console.pod", &console.pod, problems);
     if console.pod.anti_affinity != AntiAffinity::default() {
         problems.add(
@@ -986,7 +992,7 @@ fn is_operator_annotation(key: &str) -> bool {
 }
 
 /// Servers read their configuration from such variables, too.
-fn check_env(path: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
+fn check_env(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     for env in &pod.env {
         if env.name.starts_with("ROCKETMQ_") || env.name == "POD_NAME" || env.name == "NAMESRV_ADDR"
         {
@@ -995,7 +1001,7 @@ fn check_env(path: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
     }
 }
 
-fn check_pod(path: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
+fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     if pod.affinity.is_some() && pod.anti_affinity != AntiAffinity::default() {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
     }

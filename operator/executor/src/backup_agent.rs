@@ -25,7 +25,7 @@ pub enum BackupAgentError {
 
 /// What a broker's sidecar is asked for.
 #[derive(Clone, Debug)]
-pub struct BackupRequest {
+pub struct BackupAgentRequest {
     /// The name of the backup.
     pub name: String,
     /// Another id under the same name is another backup.
@@ -44,7 +44,7 @@ pub trait BackupAgentClient: Send + Sync + 'static {
     async fn request_backup(
         &self,
         agent: &str,
-        backup: &BackupRequest,
+        backup: &BackupAgentRequest,
     ) -> Result<BackupProgress, BackupAgentError>;
 }
 
@@ -54,7 +54,7 @@ pub struct HttpBackupAgentClient;
 
 /// The sidecar's response (`rocketctl backup create --every`).
 #[derive(Debug, Deserialize)]
-struct BackupResponse {
+struct BackupAgentResponse {
     backup: Option<CompletedBackup>,
     error: Option<String>,
 }
@@ -70,7 +70,7 @@ impl BackupAgentClient for HttpBackupAgentClient {
     async fn request_backup(
         &self,
         agent: &str,
-        backup: &BackupRequest,
+        backup: &BackupAgentRequest,
     ) -> Result<BackupProgress, BackupAgentError> {
         let keep = backup
             .keep_seconds
@@ -83,7 +83,7 @@ impl BackupAgentClient for HttpBackupAgentClient {
         if let Some(secret) = &backup.secret {
             request = request.header(AUTHORIZATION, secret.sign(&path));
         }
-        let progress: BackupResponse =
+        let progress: BackupAgentResponse =
             serde_json::from_slice(&http::send(request, TIMEOUT).await?)?;
         Ok(match progress.backup {
             Some(CompletedBackup { time, bytes }) => BackupProgress::Done { time, bytes },
@@ -96,6 +96,6 @@ impl BackupAgentClient for HttpBackupAgentClient {
 /// does not answer yet.
 pub(crate) async fn overdue(agent: &str) -> Option<String> {
     let response = http::get(&format!("http://{agent}/backups"), TIMEOUT).await;
-    let progress: BackupResponse = serde_json::from_slice(&response.ok()?).ok()?;
+    let progress: BackupAgentResponse = serde_json::from_slice(&response.ok()?).ok()?;
     progress.error
 }

@@ -12,24 +12,24 @@ use admin::{AdminClient, EXTERNAL_ADDRESSES};
 use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use operator_core::keys;
-use operator_core::plan::scaling::MetadataCopy;
+use operator_core::plan::scaling::PlannedMetadataCopy;
 use operator_core::plan::{
-    MembershipChange, ObservedSlave, RaftMemberStatus, RaftPeerStatus, ReplicationStatus,
-    ServerReport,
+    ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
+    PlannedMembershipChange, ReplicationStatus,
 };
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use protocol::constants::ORDER_TOPIC_CONFIG;
 use remoting::client::{ClientConfig, RemotingClient};
 
 use crate::backup_agent;
-use crate::error::RequestError;
-use crate::inventory::InventoryCache;
+use crate::error::AdminRequestError;
+use crate::inventory::MetadataInventoryCache;
 
 /// The servers to ask.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InspectRequest {
-    pub name_servers: Vec<NameServerTarget>,
-    pub brokers: Vec<BrokerTarget>,
+pub struct InspectServersRequest {
+    pub name_servers: Vec<NameServerToInspect>,
+    pub brokers: Vec<BrokerToInspect>,
     /// Whether to read the topics and consumer groups of all masters, and the order topics of the
     /// name servers.
     pub inventory: bool,
@@ -38,14 +38,14 @@ pub struct InspectRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NameServerTarget {
+pub struct NameServerToInspect {
     pub pod: String,
     /// `ip:port`
     pub address: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BrokerTarget {
+pub struct BrokerToInspect {
     pub pod: String,
     /// `ip:port`
     pub address: String,
@@ -80,14 +80,17 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin>;
 
     /// The reports of all pods that answered.
-    async fn inspect(&self, request: InspectRequest) -> BTreeMap<String, ServerReport>;
+    async fn inspect(
+        &self,
+        request: InspectServersRequest,
+    ) -> BTreeMap<String, ObservedServerStatus>;
 
     /// Sets keys in the running broker at `ip:port`: either all of them or none.
     async fn configure(
         &self,
         broker: &str,
         changes: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError>;
+    ) -> Result<(), AdminRequestError>;
 
     /// Creates topics and consumer groups of one broker on another one. The addresses have the form
     /// `ip:port`.
@@ -95,15 +98,15 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         &self,
         from: &str,
         to: &str,
-        tables: &MetadataCopy,
-    ) -> Result<(), RequestError>;
+        tables: &PlannedMetadataCopy,
+    ) -> Result<(), AdminRequestError>;
 
     /// Sets the queues of order topics in all these name servers.
     async fn set_order_topics(
         &self,
         name_servers: &[String],
         lists: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError>;
+    ) -> Result<(), AdminRequestError>;
 
     /// Stores in the name server at `ip:port` the addresses for clients outside, by the brokers'
     /// own addresses.
@@ -111,14 +114,14 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         &self,
         name_server: &str,
         addresses: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError>;
+    ) -> Result<(), AdminRequestError>;
 
     /// Asks the leader at `ip:port` to change the members of its group.
     async fn change_members(
         &self,
         leader: &str,
-        change: &MembershipChange,
-    ) -> Result<(), RequestError>;
+        change: &PlannedMembershipChange,
+    ) -> Result<(), AdminRequestError>;
 }
 
 /// Limit for one request; a server that takes longer counts as not answering.
@@ -141,19 +144,19 @@ pub fn client_config() -> ClientConfig {
 const IN_FLIGHT: usize = 32;
 
 /// The implementation over RocketMQ's protocol.
-pub struct RemotingAdmin {
+pub struct RemotingClusterAdmin {
     admin: AdminClient,
-    inventories: Arc<InventoryCache>,
+    inventories: Arc<MetadataInventoryCache>,
 }
 
-impl Default for RemotingAdmin {
+impl Default for RemotingClusterAdmin {
     fn default() -> Self {
         let client = RemotingClient::new(client_config());
         Self::with(client, Arc::default())
     }
 }
 
-impl RemotingAdmin {
+impl RemotingClusterAdmin {
     /// Tells a broker which groups read its new topics. Otherwise it would not know those that are
     /// offline, and would count none of its messages as unread when it is to be removed.
     async fn register_consumer_groups(
@@ -178,7 +181,7 @@ impl RemotingAdmin {
         Ok(())
     }
 
-    fn with(client: RemotingClient, inventories: Arc<InventoryCache>) -> Self {
+    fn with(client: RemotingClient, inventories: Arc<MetadataInventoryCache>) -> Self {
         Self {
             admin: AdminClient::new(client, "").with_timeout(TIMEOUT),
             inventories,
@@ -187,12 +190,15 @@ impl RemotingAdmin {
 }
 
 #[async_trait]
-impl ClusterAdmin for RemotingAdmin {
+impl ClusterAdmin for RemotingClusterAdmin {
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin> {
         Arc::new(Self::with(client.clone(), Arc::clone(&self.inventories)))
     }
 
-    async fn inspect(&self, request: InspectRequest) -> BTreeMap<String, ServerReport> {
+    async fn inspect(
+        &self,
+        request: InspectServersRequest,
+    ) -> BTreeMap<String, ObservedServerStatus> {
         let with_inventory = request.inventory;
         let unread = request.unread.as_deref();
         let asked = stream::iter(request.name_servers).map(|target| async move {
@@ -247,7 +253,7 @@ impl ClusterAdmin for RemotingAdmin {
         &self,
         broker: &str,
         changes: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         self.admin.update_broker_config(broker, changes).await?;
         Ok(())
     }
@@ -256,8 +262,8 @@ impl ClusterAdmin for RemotingAdmin {
         &self,
         from: &str,
         to: &str,
-        tables: &MetadataCopy,
-    ) -> Result<(), RequestError> {
+        tables: &PlannedMetadataCopy,
+    ) -> Result<(), AdminRequestError> {
         // A group takes messages as soon as it has the topics. Then clients need their users.
         if self.admin.client().signs() {
             self.admin.copy_missing_users(from, to).await?;
@@ -276,7 +282,7 @@ impl ClusterAdmin for RemotingAdmin {
         &self,
         name_servers: &[String],
         lists: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         for name_server in name_servers {
             for (topic, list) in lists {
                 self.admin
@@ -291,7 +297,7 @@ impl ClusterAdmin for RemotingAdmin {
         &self,
         name_server: &str,
         addresses: &BTreeMap<String, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         let (admin, space) = (&self.admin, EXTERNAL_ADDRESSES);
         let known = admin.kv_list_of(name_server, space).await?;
         for (own, external) in addresses {
@@ -308,17 +314,19 @@ impl ClusterAdmin for RemotingAdmin {
     async fn change_members(
         &self,
         leader: &str,
-        change: &MembershipChange,
-    ) -> Result<(), RequestError> {
+        change: &PlannedMembershipChange,
+    ) -> Result<(), AdminRequestError> {
         let asked = match change {
-            MembershipChange::Transfer { to } => {
+            PlannedMembershipChange::Transfer { to } => {
                 let to = Some(to.as_str()).filter(|to| !to.is_empty());
                 self.admin.dledger_transfer_leadership(leader, to).await
             }
-            MembershipChange::Add { id, address } => {
+            PlannedMembershipChange::Add { id, address } => {
                 self.admin.dledger_add_member(leader, id, address).await
             }
-            MembershipChange::Remove { id } => self.admin.dledger_remove_member(leader, id).await,
+            PlannedMembershipChange::Remove { id } => {
+                self.admin.dledger_remove_member(leader, id).await
+            }
         };
         Ok(asked?)
     }
@@ -333,8 +341,11 @@ pub fn is_master(replication: &ReplicationStatus) -> bool {
     }
 }
 
-impl RemotingAdmin {
-    async fn name_server(&self, target: &NameServerTarget) -> Option<(ServerReport, ClusterInfo)> {
+impl RemotingClusterAdmin {
+    async fn name_server(
+        &self,
+        target: &NameServerToInspect,
+    ) -> Option<(ObservedServerStatus, ClusterInfo)> {
         let config = self.admin.name_server_config(&target.address).await.ok()?;
         let table = self.admin.cluster_info_of(&target.address).await.ok()?;
         let config_hash = config
@@ -342,15 +353,19 @@ impl RemotingAdmin {
             .filter(|hash| !hash.is_empty())
             .cloned();
         Some((
-            ServerReport {
+            ObservedServerStatus {
                 config_hash,
-                ..ServerReport::default()
+                ..ObservedServerStatus::default()
             },
             table,
         ))
     }
 
-    async fn broker(&self, target: &BrokerTarget, tables: &[ClusterInfo]) -> Option<ServerReport> {
+    async fn broker(
+        &self,
+        target: &BrokerToInspect,
+        tables: &[ClusterInfo],
+    ) -> Option<ObservedServerStatus> {
         let config = self.admin.broker_config(&target.address).await.ok()?;
         if !is_expected_broker(&config.values, target) {
             return None;
@@ -383,7 +398,7 @@ impl RemotingAdmin {
             Some(wanted) => *id == Some(wanted),
             None => id.is_some(),
         };
-        Some(ServerReport {
+        Some(ObservedServerStatus {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
             registered: !listed.is_empty() && listed.iter().all(expected),
@@ -396,20 +411,20 @@ impl RemotingAdmin {
                 .collect(),
             replication,
             not_saved,
-            ..ServerReport::default()
+            ..ObservedServerStatus::default()
         })
     }
 }
 
 /// Whether the response came from this broker. After a pod is gone, another one may have its
 /// address.
-fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerTarget) -> bool {
+fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerToInspect) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
 }
 
 /// The broker id under which a name server lists the broker's address.
-fn registered_broker_id(table: &ClusterInfo, target: &BrokerTarget) -> Option<i64> {
+fn registered_broker_id(table: &ClusterInfo, target: &BrokerToInspect) -> Option<i64> {
     let address = target.registered_address.as_ref()?;
     let group = table.broker_addr_table.get(&target.broker_name)?;
     group
@@ -443,8 +458,8 @@ fn ip_of(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-fn member_from_dledger(status: &DLedgerStatus) -> RaftMemberStatus {
-    RaftMemberStatus {
+fn member_from_dledger(status: &DLedgerStatus) -> ObservedRaftMember {
+    ObservedRaftMember {
         id: status.self_id.clone(),
         leads: status.state == DLedgerState::Leader && status.leader_id == status.self_id,
         term: status.term,
@@ -454,7 +469,7 @@ fn member_from_dledger(status: &DLedgerStatus) -> RaftMemberStatus {
         peers: status
             .members
             .iter()
-            .map(|member| RaftPeerStatus {
+            .map(|member| ObservedRaftPeer {
                 id: member.id.clone(),
                 lag_bytes: member.lag_bytes,
                 voter: member.voter,
@@ -519,7 +534,7 @@ mod tests {
             .entry("broker-0".to_owned())
             .or_default();
         group.broker_addrs.insert(2, "10.96.0.7:10911".to_owned());
-        let mut target = BrokerTarget {
+        let mut target = BrokerToInspect {
             pod: "demo-broker-0-1".to_owned(),
             address: "10.0.0.1:10911".to_owned(),
             broker_name: "broker-0".to_owned(),

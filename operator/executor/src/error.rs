@@ -2,7 +2,7 @@ use admin::AdminError;
 
 /// Why a request to a broker or name server failed. The text appears in conditions.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub enum AdminRequestError {
     /// The server refused it with this remark.
     #[error("{0}")]
     Refused(String),
@@ -10,7 +10,7 @@ pub enum RequestError {
     Failed(AdminError),
 }
 
-impl From<AdminError> for RequestError {
+impl From<AdminError> for AdminRequestError {
     fn from(error: AdminError) -> Self {
         match error {
             AdminError::Refused { remark, .. } if !remark.is_empty() => Self::Refused(remark),

@@ -4,7 +4,7 @@
 
 use operator_core::build::{BROKER_PORT, NAME_SERVER_PORT};
 use operator_core::plan::{
-    BrokerConfigUpdate, MembershipStep, ObservedCluster, ReconcilePlan, RejectedChange,
+    BrokerConfigUpdate, ObservedCluster, PlannedMembershipStep, ReconcilePlan, RejectedSpecChange,
 };
 use operator_core::ports::host_port;
 use operator_core::{access, names};
@@ -21,7 +21,7 @@ pub struct ClusterEvent {
 
 /// What was done and what failed. The next reconcile tries again.
 #[derive(Debug, Default)]
-pub struct ExecutionReport {
+pub struct PlanExecutionReport {
     pub events: Vec<ClusterEvent>,
     /// Why a leader did not change the members of its group.
     pub members_unchanged: Option<String>,
@@ -30,7 +30,7 @@ pub struct ExecutionReport {
     /// Which addresses for clients outside are not there yet.
     pub not_announced: Option<String>,
     /// Settings that brokers refused.
-    pub refusals: Vec<RejectedChange>,
+    pub refusals: Vec<RejectedSpecChange>,
 }
 
 /// Sends the requests of a plan. The caller applies its objects before, and restarts pods after.
@@ -38,13 +38,13 @@ pub async fn execute(
     admin: &dyn ClusterAdmin,
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-) -> ExecutionReport {
-    let executor = PlanExecutor {
+) -> PlanExecutionReport {
+    let executor = ReconcilePlanExecutor {
         admin,
         plan,
         observed,
     };
-    let mut report = ExecutionReport::default();
+    let mut report = PlanExecutionReport::default();
     if let Some(step) = plan.member_step() {
         match executor.change_members(step).await {
             Ok(event) => report.events.push(event),
@@ -57,20 +57,20 @@ pub async fn execute(
     report
 }
 
-struct PlanExecutor<'a> {
+struct ReconcilePlanExecutor<'a> {
     admin: &'a dyn ClusterAdmin,
     plan: &'a ReconcilePlan,
     observed: &'a ObservedCluster,
 }
 
-impl PlanExecutor<'_> {
+impl ReconcilePlanExecutor<'_> {
     fn address(&self, pod: &str) -> Option<String> {
         let standard = names::group_of(pod).map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
         let pod = self.observed.pod(pod)?;
         Some(host_port(pod.ip.as_ref()?, pod.port.unwrap_or(standard)))
     }
 
-    async fn change_members(&self, step: &MembershipStep) -> Result<ClusterEvent, String> {
+    async fn change_members(&self, step: &PlannedMembershipStep) -> Result<ClusterEvent, String> {
         let (leader, change) = (&step.leader, &step.change);
         let address = self
             .address(leader)
@@ -141,7 +141,7 @@ impl PlanExecutor<'_> {
     }
 
     /// Sets keys in brokers. If a broker refuses one, the others still get theirs.
-    async fn configure(&self, report: &mut ExecutionReport) {
+    async fn configure(&self, report: &mut PlanExecutionReport) {
         let namespace = &self.plan.cluster.namespace;
         for BrokerConfigUpdate { pod, changes } in &self.plan.configure {
             let Some(broker) = self.address(pod) else {
@@ -157,7 +157,7 @@ impl PlanExecutor<'_> {
                         note: format!("{pod} runs with {pairs}, without a restart"),
                     });
                 }
-                Err(e) => report.refusals.push(RejectedChange {
+                Err(e) => report.refusals.push(RejectedSpecChange {
                     reason: "ConfigRefused",
                     message: format!("spec.broker.config: {pod} does not take {pairs}: {e}"),
                 }),

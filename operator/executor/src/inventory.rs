@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use admin::AdminClient;
-use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
+use operator_core::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 use protocol::body::DataVersion;
 
 /// Limit of remembered inventories. When it is reached, all are forgotten and read once more.
@@ -13,18 +13,20 @@ const MAX_CACHE_ENTRIES: usize = 1_000;
 /// What was read last of each broker, with the versions of its tables. Unchanged tables are not
 /// read again.
 #[derive(Default)]
-pub(super) struct InventoryCache(Mutex<HashMap<String, (MetadataVersions, Arc<BrokerInventory>)>>);
+pub(super) struct MetadataInventoryCache(
+    Mutex<HashMap<String, (MetadataVersions, Arc<BrokerMetadataInventory>)>>,
+);
 
 /// Versions of the topics and of the consumer groups.
 type MetadataVersions = (DataVersion, DataVersion);
 
-impl InventoryCache {
+impl MetadataInventoryCache {
     /// `None` if the broker does not answer.
     pub(super) async fn fetch(
         &self,
         admin: &AdminClient,
         broker: &str,
-    ) -> Option<Arc<BrokerInventory>> {
+    ) -> Option<Arc<BrokerMetadataInventory>> {
         let known = self.0.lock().ok()?.get(broker).cloned();
         let versions = known.as_ref().map(|(versions, _)| *versions);
         let topics = admin.user_topics(broker, versions.map(|v| v.0));
@@ -33,8 +35,8 @@ impl InventoryCache {
         let groups = groups.await.ok()?;
         let mut inventory = match (&known, &topics, &groups) {
             (Some((_, known)), None, None) => return Some(Arc::clone(known)),
-            (Some((_, known)), ..) => BrokerInventory::clone(known),
-            (None, ..) => BrokerInventory::default(),
+            (Some((_, known)), ..) => BrokerMetadataInventory::clone(known),
+            (None, ..) => BrokerMetadataInventory::default(),
         };
         let mut versions = versions.unwrap_or_default();
         if let Some(table) = topics {

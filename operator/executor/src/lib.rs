@@ -14,9 +14,9 @@ pub mod metadata;
 mod observe;
 
 pub use cluster_admin::{
-    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, RemotingAdmin, ReplicationQuery,
-    client_config, is_master,
+    BrokerToInspect, ClusterAdmin, InspectServersRequest, NameServerToInspect,
+    RemotingClusterAdmin, ReplicationQuery, client_config, is_master,
 };
-pub use error::RequestError;
-pub use execute::{ClusterEvent, ExecutionReport, execute};
+pub use error::AdminRequestError;
+pub use execute::{ClusterEvent, PlanExecutionReport, execute};
 pub use observe::{observe, with_existing_brokers};

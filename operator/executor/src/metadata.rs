@@ -9,15 +9,15 @@ use admin::{AdminClient, AdminError};
 use async_trait::async_trait;
 use futures::future::join_all;
 use operator_core::topics::{
-    self, BrokerGroupMetadata, ChangeFailure, ChangeFailures, DesiredMetadata, MetadataChange,
-    MetadataEntry, MetadataKind, MetadataTable,
+    self, BrokerGroupMetadata, BrokerMetadataEntry, BrokerMetadataTable, DesiredMetadata,
+    MetadataChangeFailure, MetadataChangeFailures, MetadataResourceKind, PlannedMetadataChange,
 };
 use protocol::body::DataVersion;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::response_code;
 use remoting::client::{ClientConfig, RemotingClient};
 
-use crate::error::RequestError;
+use crate::error::AdminRequestError;
 
 /// Requests to brokers and name servers; tests replace this trait.
 #[async_trait]
@@ -29,22 +29,26 @@ pub trait MetadataAdmin: Send + Sync + 'static {
     async fn table(
         &self,
         broker: &str,
-        kind: MetadataKind,
+        kind: MetadataResourceKind,
         names: &BTreeSet<String>,
-    ) -> Result<MetadataTable, RequestError>;
+    ) -> Result<BrokerMetadataTable, AdminRequestError>;
 
     /// The number of the topic's queues up to the last one that has messages.
-    async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, RequestError>;
+    async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError>;
 
-    async fn change(&self, broker: &str, change: &MetadataChange) -> Result<(), ChangeFailure>;
+    async fn change(
+        &self,
+        broker: &str,
+        change: &PlannedMetadataChange,
+    ) -> Result<(), MetadataChangeFailure>;
 
     /// Deletes it with everything that belongs to it.
     async fn delete(
         &self,
         broker: &str,
-        kind: MetadataKind,
+        kind: MetadataResourceKind,
         name: &str,
-    ) -> Result<(), RequestError>;
+    ) -> Result<(), AdminRequestError>;
 
     /// Deletes the routes of what was deleted in all brokers of a cluster. `name_servers` is a list
     /// such as `host:port;host2:port`.
@@ -52,15 +56,15 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         &self,
         name_servers: &str,
         cluster: &str,
-        kind: MetadataKind,
+        kind: MetadataResourceKind,
         name: &str,
-    ) -> Result<(), RequestError>;
+    ) -> Result<(), AdminRequestError>;
 }
 
 /// Reads what a broker group has under `names`. `master` is its address, or why there is none.
 pub async fn read_group(
     admin: &dyn MetadataAdmin,
-    kind: MetadataKind,
+    kind: MetadataResourceKind,
     name: &str,
     master: &Result<&str, String>,
     declared: &[DesiredMetadata],
@@ -74,7 +78,7 @@ pub async fn read_group(
         Err(why) => Err(why.clone()),
     };
     let mut in_use = BTreeMap::new();
-    if let (MetadataKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
+    if let (MetadataResourceKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
         for topic in topics::shrinking(declared, table) {
             // Without a response, the queues stay.
             if let Ok(queues) = admin.queues_in_use(address, &topic).await {
@@ -92,13 +96,13 @@ pub async fn read_group(
 /// would fail as well.
 async fn apply_to_broker(
     admin: &dyn MetadataAdmin,
-    kind: MetadataKind,
+    kind: MetadataResourceKind,
     namespace: &str,
     broker: &str,
-    changes: Vec<&MetadataChange>,
-) -> ChangeFailures {
-    let mut failures = ChangeFailures::new();
-    let mut gone: Option<ChangeFailure> = None;
+    changes: Vec<&PlannedMetadataChange>,
+) -> MetadataChangeFailures {
+    let mut failures = MetadataChangeFailures::new();
+    let mut gone: Option<MetadataChangeFailure> = None;
     for change in changes {
         let result = match &gone {
             Some(failure) => Err(failure.clone()),
@@ -127,11 +131,11 @@ async fn apply_to_broker(
 /// Makes the changes of a plan on all masters at once.
 pub async fn apply_changes(
     admin: &dyn MetadataAdmin,
-    kind: MetadataKind,
+    kind: MetadataResourceKind,
     namespace: &str,
     masters: &BTreeMap<&str, Result<&str, String>>,
-    changes: &[MetadataChange],
-) -> ChangeFailures {
+    changes: &[PlannedMetadataChange],
+) -> MetadataChangeFailures {
     let by_broker = masters.iter().filter_map(|(name, master)| {
         let master = master.as_ref().ok()?;
         let own = changes.iter().filter(|c| c.broker == *name).collect();
@@ -148,13 +152,13 @@ pub struct RemotingMetadataAdmin {
     admin: AdminClient,
     /// The last response of each broker. A broker can say in a few bytes that its table has not
     /// changed.
-    known: Arc<Mutex<HashMap<(String, MetadataKind), CachedMetadata>>>,
+    known: Arc<Mutex<HashMap<(String, MetadataResourceKind), CachedMetadata>>>,
 }
 
 struct CachedMetadata {
     version: DataVersion,
     names: BTreeSet<String>,
-    table: MetadataTable,
+    table: BrokerMetadataTable,
 }
 
 impl Default for RemotingMetadataAdmin {
@@ -167,21 +171,21 @@ impl Default for RemotingMetadataAdmin {
 }
 
 /// The topics that are deleted with a topic, consumer group or user.
-fn owned_topics(kind: MetadataKind, name: &str) -> Vec<String> {
+fn owned_topics(kind: MetadataResourceKind, name: &str) -> Vec<String> {
     match kind {
-        MetadataKind::Topic => vec![name.to_owned()],
-        MetadataKind::ConsumerGroup => [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
+        MetadataResourceKind::Topic => vec![name.to_owned()],
+        MetadataResourceKind::ConsumerGroup => [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
             .map(|prefix| format!("{prefix}{name}"))
             .to_vec(),
-        MetadataKind::User => Vec::new(),
+        MetadataResourceKind::User => Vec::new(),
     }
 }
 
 fn select<T>(
     rows: BTreeMap<String, T>,
     names: &BTreeSet<String>,
-    entry: fn(T) -> MetadataEntry,
-) -> MetadataTable {
+    entry: fn(T) -> BrokerMetadataEntry,
+) -> BrokerMetadataTable {
     rows.into_iter()
         .filter(|(name, _)| names.contains(name))
         .map(|(name, row)| (name, entry(row)))
@@ -191,9 +195,9 @@ fn select<T>(
 impl RemotingMetadataAdmin {
     fn cached(
         &self,
-        key: &(String, MetadataKind),
+        key: &(String, MetadataResourceKind),
         names: &BTreeSet<String>,
-    ) -> Option<(DataVersion, MetadataTable)> {
+    ) -> Option<(DataVersion, BrokerMetadataTable)> {
         let known = self.known.lock().ok()?;
         let last = known.get(key).filter(|last| last.names == *names)?;
         Some((last.version, last.table.clone()))
@@ -212,32 +216,32 @@ impl MetadataAdmin for RemotingMetadataAdmin {
     async fn table(
         &self,
         broker: &str,
-        kind: MetadataKind,
+        kind: MetadataResourceKind,
         names: &BTreeSet<String>,
-    ) -> Result<MetadataTable, RequestError> {
+    ) -> Result<BrokerMetadataTable, AdminRequestError> {
         let key = (broker.to_owned(), kind);
         let last = self.cached(&key, names);
         let version = last.as_ref().map(|(version, _)| *version);
         let response = match kind {
-            MetadataKind::Topic => self
+            MetadataResourceKind::Topic => self
                 .admin
                 .changed_topic_configs(broker, version)
                 .await?
                 .map(|all| {
-                    let table = select(all.topic_config_table, names, MetadataEntry::Topic);
+                    let table = select(all.topic_config_table, names, BrokerMetadataEntry::Topic);
                     (all.data_version, table)
                 }),
-            MetadataKind::ConsumerGroup => self
+            MetadataResourceKind::ConsumerGroup => self
                 .admin
                 .changed_subscription_groups(broker, version)
                 .await?
                 .map(|all| {
                     let rows = all.subscription_group_table;
-                    let table = select(rows, names, MetadataEntry::ConsumerGroup);
+                    let table = select(rows, names, BrokerMetadataEntry::ConsumerGroup);
                     (all.data_version, table)
                 }),
             // Passwords are not cached, and this table has no version.
-            MetadataKind::User => return Ok(users::read(&self.admin, broker, names).await?),
+            MetadataResourceKind::User => return Ok(users::read(&self.admin, broker, names).await?),
         };
         let Some((version, table)) = response else {
             return Ok(last.map(|(_, table)| table).unwrap_or_default());
@@ -259,7 +263,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         Ok(table)
     }
 
-    async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, RequestError> {
+    async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError> {
         let stats = self.admin.topic_stats(broker, topic).await?;
         let filled = stats
             .offset_table
@@ -271,12 +275,16 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             .unwrap_or(0))
     }
 
-    async fn change(&self, broker: &str, change: &MetadataChange) -> Result<(), ChangeFailure> {
+    async fn change(
+        &self,
+        broker: &str,
+        change: &PlannedMetadataChange,
+    ) -> Result<(), MetadataChangeFailure> {
         let before = change.before.as_ref();
         let done = match &change.after {
-            MetadataEntry::Topic(topic) => {
+            BrokerMetadataEntry::Topic(topic) => {
                 let old = before
-                    .and_then(MetadataEntry::as_topic)
+                    .and_then(BrokerMetadataEntry::as_topic)
                     .cloned()
                     .unwrap_or_default();
                 let changes = attribute_changes(&old.attributes, &topic.attributes);
@@ -284,19 +292,19 @@ impl MetadataAdmin for RemotingMetadataAdmin {
                     .change_topic(broker, topic, changes.as_deref())
                     .await
             }
-            MetadataEntry::ConsumerGroup(group) => {
+            BrokerMetadataEntry::ConsumerGroup(group) => {
                 let mut group = group.clone();
                 // Brokers take changes of attributes here, and keep the others.
                 group.attributes.clear();
                 self.admin.create_subscription_group(broker, &group).await
             }
-            MetadataEntry::User(user) => {
-                let before = before.and_then(MetadataEntry::as_user);
+            BrokerMetadataEntry::User(user) => {
+                let before = before.and_then(BrokerMetadataEntry::as_user);
                 users::write(&self.admin, broker, before, user).await
             }
         };
         done.map_err(|error| match error {
-            AdminError::Refused { code, remark, .. } => ChangeFailure {
+            AdminError::Refused { code, remark, .. } => MetadataChangeFailure {
                 refused: match code {
                     response_code::INVALID_PARAMETER | response_code::SYSTEM_ERROR => true,
                     // So brokers answer to users and permissions that cannot be.
@@ -305,7 +313,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
                 },
                 why: remark,
             },
-            other => ChangeFailure {
+            other => MetadataChangeFailure {
                 refused: false,
                 why: other.to_string(),
             },
@@ -315,17 +323,17 @@ impl MetadataAdmin for RemotingMetadataAdmin {
     async fn delete(
         &self,
         broker: &str,
-        kind: MetadataKind,
+        kind: MetadataResourceKind,
         name: &str,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         match kind {
-            MetadataKind::Topic => {}
-            MetadataKind::ConsumerGroup => {
+            MetadataResourceKind::Topic => {}
+            MetadataResourceKind::ConsumerGroup => {
                 self.admin
                     .delete_subscription_group(broker, name, true)
                     .await?
             }
-            MetadataKind::User => self.admin.delete_user(broker, name).await?,
+            MetadataResourceKind::User => self.admin.delete_user(broker, name).await?,
         }
         for topic in owned_topics(kind, name) {
             match self.admin.delete_topic_in_broker(broker, &topic).await {
@@ -340,9 +348,9 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         &self,
         name_servers: &str,
         cluster: &str,
-        kind: MetadataKind,
+        kind: MetadataResourceKind,
         name: &str,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         let admin = AdminClient::new(self.admin.client().clone(), name_servers);
         for topic in owned_topics(kind, name) {
             admin

@@ -8,25 +8,25 @@ use operator_core::names;
 use operator_core::plan::scaling::required_reports;
 use operator_core::plan::{ObservedCluster, desired_pods};
 use operator_core::ports::host_port;
-use operator_core::validate::ValidatedCluster;
+use operator_core::validate::ValidatedClusterSpec;
 
 use crate::cluster_admin::{
-    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, ReplicationQuery,
+    BrokerToInspect, ClusterAdmin, InspectServersRequest, NameServerToInspect, ReplicationQuery,
 };
 
 /// Asks all running processes for their reports.
 pub async fn observe(
     servers: &dyn ClusterAdmin,
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
     let asks = required_reports(cluster, observed);
-    let mut request = InspectRequest {
+    let mut request = InspectServersRequest {
         inventory: asks.inventory,
         unread: asks
             .unread
             .map(|group| names::broker_name(&cluster.broker.name_prefix, group)),
-        ..InspectRequest::default()
+        ..InspectServersRequest::default()
     };
     let all = with_existing_brokers(cluster, observed);
     let copies = match cluster.mode {
@@ -43,12 +43,12 @@ pub async fn observe(
         match wanted.component {
             ClusterComponent::Console => {}
             ClusterComponent::NameServer => {
-                request.name_servers.push(NameServerTarget {
+                request.name_servers.push(NameServerToInspect {
                     address: host_port(ip, port.unwrap_or(NAME_SERVER_PORT)),
                     pod: wanted.pod,
                 });
             }
-            ClusterComponent::Broker => request.brokers.push(BrokerTarget {
+            ClusterComponent::Broker => request.brokers.push(BrokerToInspect {
                 address: host_port(ip, port.unwrap_or(BROKER_PORT)),
                 broker_name: names::broker_name(&cluster.broker.name_prefix, wanted.group),
                 broker_id: configured_role(cluster.mode, wanted.ordinal)
@@ -77,9 +77,9 @@ pub async fn observe(
 /// The cluster with all existing groups and brokers, also those that the spec no longer contains.
 /// The plan may still need them.
 pub fn with_existing_brokers(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-) -> ValidatedCluster {
+) -> ValidatedClusterSpec {
     let mut all = cluster.clone();
     let groups = observed.groups().map(|group| group + 1);
     all.broker.groups = groups

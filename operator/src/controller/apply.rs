@@ -18,15 +18,15 @@ use kube::core::{NamespaceResourceScope, Status};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
-use operator_core::build::ClusterObjects;
+use operator_core::build::DesiredKubeObjects;
 use operator_core::plan::PodRestart;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::reference;
-use super::snapshot::{ClusterSnapshot, OwnedObjects};
-use crate::controller::context::{FIELD_MANAGER, ObjectKey, ReconcileContext};
+use super::snapshot::{ClusterSnapshot, OwnedKubeObjects};
+use crate::controller::context::{FIELD_MANAGER, KubeObjectKey, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
 /// Applies all objects but the console's, and returns the names of the StatefulSets that changed.
@@ -35,7 +35,7 @@ use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    objects: &ClusterObjects,
+    objects: &DesiredKubeObjects,
     seen: &ClusterSnapshot,
 ) -> Result<BTreeSet<String>, Error> {
     futures::try_join!(
@@ -73,7 +73,7 @@ pub(super) async fn apply(
 pub(super) async fn console(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    objects: &ClusterObjects,
+    objects: &DesiredKubeObjects,
     seen: &ClusterSnapshot,
 ) -> Result<(), Error> {
     apply_all(context, cluster, &objects.deployments, &seen.deployments).await?;
@@ -89,7 +89,7 @@ async fn apply_all<K>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &[K],
-    children: &OwnedObjects,
+    children: &OwnedKubeObjects,
 ) -> Result<BTreeSet<String>, Error>
 where
     K: ManagedResource,
@@ -107,7 +107,7 @@ async fn apply_one<K>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     object: &K,
-    children: &OwnedObjects,
+    children: &OwnedKubeObjects,
 ) -> Result<Option<String>, Error>
 where
     K: ManagedResource,
@@ -215,11 +215,11 @@ pub(super) async fn restart(
     cluster: &RocketCluster,
     restart: &PodRestart,
 ) -> Result<Option<String>, Error> {
-    match remove_pod(context, cluster, restart, RemovalMode::Real).await? {
-        RemovalOutcome::Done => {}
+    match remove_pod(context, cluster, restart, PodRemovalMode::Real).await? {
+        PodRemovalOutcome::Done => {}
         // The next reconcile looks at it again.
-        RemovalOutcome::Replaced => return Ok(None),
-        RemovalOutcome::Refused(reason) => return Ok(Some(reason)),
+        PodRemovalOutcome::Replaced => return Ok(None),
+        PodRemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
     tracing::info!(
         namespace = cluster.namespace(),
@@ -242,13 +242,13 @@ pub(super) async fn restart(
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RemovalMode {
+pub(super) enum PodRemovalMode {
     /// Kubernetes only says what it would do.
     Dry,
     Real,
 }
 
-pub(super) enum RemovalOutcome {
+pub(super) enum PodRemovalOutcome {
     Done,
     /// The pod was deleted or replaced meanwhile.
     Replaced,
@@ -261,11 +261,11 @@ pub(super) async fn remove_pod(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     restart: &PodRestart,
-    attempt: RemovalMode,
-) -> Result<RemovalOutcome, Error> {
+    attempt: PodRemovalMode,
+) -> Result<PodRemovalOutcome, Error> {
     let api: Api<Pod> = api::<Pod>(context, cluster);
     let only_this = DeleteParams {
-        dry_run: attempt == RemovalMode::Dry,
+        dry_run: attempt == PodRemovalMode::Dry,
         preconditions: Some(Preconditions {
             uid: Some(restart.uid.clone()),
             resource_version: None,
@@ -289,10 +289,12 @@ pub(super) async fn remove_pod(
         api.delete(&restart.pod, &only_this).await.map(drop)
     };
     match removed {
-        Ok(()) => Ok(RemovalOutcome::Done),
-        Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(RemovalOutcome::Replaced),
+        Ok(()) => Ok(PodRemovalOutcome::Done),
+        Err(error) if is_not_found(&error) || is_conflict(&error) => {
+            Ok(PodRemovalOutcome::Replaced)
+        }
         Err(error) => match eviction_refused(&error) {
-            Some(reason) => Ok(RemovalOutcome::Refused(format!(
+            Some(reason) => Ok(PodRemovalOutcome::Refused(format!(
                 "{} is not restarted yet: {reason}",
                 restart.pod
             ))),
@@ -325,7 +327,7 @@ fn eviction_refused(error: &kube::Error) -> Option<String> {
 pub(super) async fn prune(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    objects: &ClusterObjects,
+    objects: &DesiredKubeObjects,
     seen: &ClusterSnapshot,
 ) -> Result<(), Error> {
     prune_kind(
@@ -366,7 +368,7 @@ async fn prune_kind<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     wanted: &[K],
-    children: &OwnedObjects,
+    children: &OwnedKubeObjects,
 ) -> Result<(), Error> {
     let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
     for (name, meta) in children {
@@ -580,7 +582,7 @@ fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
     )
 }
 
-fn key<K: ManagedResource>(cluster: &RocketCluster, name: &str) -> ObjectKey {
+fn key<K: ManagedResource>(cluster: &RocketCluster, name: &str) -> KubeObjectKey {
     (
         cluster.namespace().unwrap_or_default(),
         K::NAME,

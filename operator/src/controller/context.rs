@@ -13,9 +13,9 @@ use operator_core::validate::OperatorDefaults;
 use operator_executor::ClusterAdmin;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::controller::secrets::ClientCache;
-use crate::controller::snapshot::PackedSnapshot;
-use crate::controller::snapshot_cache::SnapshotCache;
+use crate::controller::secrets::AdminClientCache;
+use crate::controller::snapshot::CompressedClusterSnapshot;
+use crate::controller::snapshot_cache::ClusterSnapshotCache;
 use crate::controller::topics::UserSecretCache;
 use crate::metrics::OperatorMetrics;
 
@@ -48,12 +48,12 @@ pub struct ReconcileContext {
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
     /// Clusters that wait use this list again for so long.
     pub(crate) fleet_age: Duration,
-    pub(crate) applied: ApplyCache,
+    pub(crate) applied: ServerSideApplyCache,
     /// The objects of each cluster.
-    pub(crate) snapshots: SnapshotCache<PackedSnapshot>,
+    pub(crate) snapshots: ClusterSnapshotCache<CompressedClusterSnapshot>,
     /// Clusters without topics, consumer groups and users as objects.
-    pub(crate) without_topics: SnapshotCache<()>,
-    pub(crate) clients: ClientCache,
+    pub(crate) without_topics: ClusterSnapshotCache<()>,
+    pub(crate) clients: AdminClientCache,
     pub(crate) passwords: UserSecretCache,
     /// Limits how many clusters use the API server at the same time. A cluster that only waits for
     /// its servers has no slot, so it delays no other.
@@ -86,10 +86,10 @@ impl ReconcileContext {
             namespaces,
             fleet: tokio::sync::Mutex::default(),
             fleet_age: FLEET_CACHE_TTL,
-            applied: ApplyCache::default(),
-            snapshots: SnapshotCache::default(),
-            without_topics: SnapshotCache::default(),
-            clients: ClientCache::default(),
+            applied: ServerSideApplyCache::default(),
+            snapshots: ClusterSnapshotCache::default(),
+            without_topics: ClusterSnapshotCache::default(),
+            clients: AdminClientCache::default(),
             passwords: UserSecretCache::default(),
             slots: Semaphore::new(CONCURRENCY),
             reporter,
@@ -183,12 +183,12 @@ impl ReconcileContext {
 /// Remembers what was applied last, and the resulting version of the object. So a reconcile of an
 /// unchanged cluster writes nothing.
 #[derive(Default)]
-pub(crate) struct ApplyCache(Mutex<HashMap<ObjectKey, ApplyCacheEntry>>);
+pub(crate) struct ServerSideApplyCache(Mutex<HashMap<KubeObjectKey, LastAppliedKubeObject>>);
 
 /// Namespace, kind, name.
-pub(crate) type ObjectKey = (String, &'static str, String);
+pub(crate) type KubeObjectKey = (String, &'static str, String);
 
-struct ApplyCacheEntry {
+struct LastAppliedKubeObject {
     /// Hash of the object as it was applied.
     text: u64,
     resource_version: String,
@@ -203,9 +203,9 @@ fn hash(text: &str) -> u64 {
 /// Limit of remembered objects. When it is reached, all are forgotten and applied once more.
 const MAX_CACHE_ENTRIES: usize = 100_000;
 
-impl ApplyCache {
+impl ServerSideApplyCache {
     /// Whether exactly this text was applied last, and the object has not changed since.
-    pub(crate) fn is_current(&self, key: &ObjectKey, text: &str, live: Option<&str>) -> bool {
+    pub(crate) fn is_current(&self, key: &KubeObjectKey, text: &str, live: Option<&str>) -> bool {
         let Ok(entries) = self.0.lock() else {
             return false;
         };
@@ -214,7 +214,7 @@ impl ApplyCache {
         })
     }
 
-    pub(crate) fn insert(&self, key: ObjectKey, text: &str, resource_version: Option<String>) {
+    pub(crate) fn insert(&self, key: KubeObjectKey, text: &str, resource_version: Option<String>) {
         let Ok(mut entries) = self.0.lock() else {
             return;
         };
@@ -224,7 +224,7 @@ impl ApplyCache {
         match resource_version {
             Some(resource_version) => entries.insert(
                 key,
-                ApplyCacheEntry {
+                LastAppliedKubeObject {
                     text: hash(text),
                     resource_version,
                 },
@@ -233,7 +233,7 @@ impl ApplyCache {
         };
     }
 
-    pub(crate) fn invalidate(&self, key: &ObjectKey) {
+    pub(crate) fn invalidate(&self, key: &KubeObjectKey) {
         if let Ok(mut entries) = self.0.lock() {
             entries.remove(key);
         }

@@ -10,10 +10,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::api::RocketCluster;
-use operator_core::validate::ValidatedCluster;
+use operator_core::validate::ValidatedClusterSpec;
 use serde_json::json;
 
-use super::GuardedCluster;
+use super::RocketClusterParseResult;
 use crate::controller::context::ReconcileContext;
 
 /// The field manager for defaults. Its name differs from that for the status, so that the two can
@@ -25,13 +25,14 @@ const MANAGER: &str = "rocketcluster-defaults";
 pub(super) async fn fill(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    validated: &ValidatedCluster,
+    validated: &ValidatedClusterSpec,
 ) {
     if cluster.spec.paused {
         return;
     }
     let name = cluster.name_any();
-    let api: Api<GuardedCluster> = Api::namespaced(context.client.clone(), &validated.namespace);
+    let api: Api<RocketClusterParseResult> =
+        Api::namespaced(context.client.clone(), &validated.namespace);
     let params = PatchParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PatchParams::default()

@@ -37,14 +37,16 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
-use operator_core::plan::{Disruption, ObservedCluster, ReconcilePlan, RejectedChange, plan};
+use operator_core::plan::{
+    DisruptivePlanStep, ObservedCluster, ReconcilePlan, RejectedSpecChange, plan,
+};
 use operator_core::status::reports_rolling;
-use operator_core::validate::{ValidatedCluster, validate};
-use operator_executor::ExecutionReport;
+use operator_core::validate::{ValidatedClusterSpec, validate};
+use operator_executor::PlanExecutionReport;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use self::snapshot::{ClusterSnapshot, PackedSnapshot};
+use self::snapshot::{ClusterSnapshot, CompressedClusterSnapshot};
 use crate::controller::context::ReconcileContext;
 use crate::error::Error;
 
@@ -61,7 +63,7 @@ const STALLED_REQUEUE_INTERVAL: Duration = Duration::from_secs(10);
 const INVALID_REQUEUE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// A RocketCluster, or the error if it cannot be parsed.
-pub type GuardedCluster = DeserializeGuard<RocketCluster>;
+pub type RocketClusterParseResult = DeserializeGuard<RocketCluster>;
 
 /// Reconciles the RocketClusters of these namespaces (all, if there are none in the list) until
 /// `shutdown`.
@@ -96,7 +98,7 @@ async fn controller(
 ) {
     let owned = watcher::Config::default().labels(&format!("{LABEL_MANAGED_BY}={MANAGED_BY}"));
     let metrics = context.metrics.clone();
-    new_controller::<GuardedCluster>(&context, namespace)
+    new_controller::<RocketClusterParseResult>(&context, namespace)
         // The number of reconciles has no limit, because most of their time they wait for servers.
         // See `ReconcileContext::acquire_permit`.
         .with_config(Config::default().debounce(DEBOUNCE))
@@ -217,7 +219,8 @@ where
 /// objects.
 fn map_to_cluster<K>(
     context: &Arc<ReconcileContext>,
-) -> impl Fn(PartialObjectMeta<K>) -> Option<ObjectRef<GuardedCluster>> + Send + Sync + 'static {
+) -> impl Fn(PartialObjectMeta<K>) -> Option<ObjectRef<RocketClusterParseResult>> + Send + Sync + 'static
+{
     let context = context.clone();
     move |object| {
         let name = object.metadata.labels.as_ref()?.get(LABEL_CLUSTER)?;
@@ -229,7 +232,7 @@ fn map_to_cluster<K>(
 
 /// Reconciles one RocketCluster.
 pub async fn reconcile(
-    object: Arc<GuardedCluster>,
+    object: Arc<RocketClusterParseResult>,
     context: Arc<ReconcileContext>,
 ) -> Result<Action, Error> {
     let begun = Instant::now();
@@ -242,7 +245,7 @@ pub async fn reconcile(
 }
 
 async fn reconcile_cluster(
-    object: &GuardedCluster,
+    object: &RocketClusterParseResult,
     context: &ReconcileContext,
 ) -> Result<Action, Error> {
     // Kubernetes deletes the objects because of their owner references. The operator has nothing to
@@ -280,7 +283,7 @@ async fn reconcile_cluster(
         seen.observed.events.clone_from(&events);
         // Until the next read, these reasons count.
         let (namespace, name) = (&validated.namespace, &validated.name);
-        let add = |known: &mut PackedSnapshot| known.events = events;
+        let add = |known: &mut CompressedClusterSnapshot| known.events = events;
         context.snapshots.complete(namespace, name, add);
     }
     let mut plan = quiet.unwrap_or_else(|| plan(&validated, &seen.observed));
@@ -335,7 +338,7 @@ async fn reconcile_cluster(
 async fn observe(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    validated: &ValidatedCluster,
+    validated: &ValidatedClusterSpec,
 ) -> Result<(ClusterSnapshot, Option<ReconcilePlan>), Error> {
     let (namespace, name) = (&validated.namespace, &validated.name);
     let status = cluster.status.as_ref();
@@ -365,7 +368,7 @@ async fn observe(
     seen.servers = secrets::cluster_admin(context, cluster, validated, &seen.observed).await?;
     drop(slot);
     if let Some(packed) = packed {
-        let known = PackedSnapshot::new(packed, &seen.servers);
+        let known = CompressedClusterSnapshot::new(packed, &seen.servers);
         context.snapshots.insert(namespace, name, changes, &known);
     }
     operator_executor::observe(&*seen.servers, validated, &mut seen.observed).await;
@@ -385,15 +388,15 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
 
 /// The result of carrying out a plan.
 #[derive(Default)]
-struct ExecutionOutcome {
+struct ReconcilePlanOutcome {
     /// StatefulSets that have changed.
     changed: BTreeSet<String>,
     /// The result of the requests to brokers and name servers.
-    requests: ExecutionReport,
+    requests: PlanExecutionReport,
     /// Why Kubernetes refused to evict the pod that was to be restarted.
     not_restarted: Option<String>,
     /// Volumes that are growing, or cannot.
-    volumes: volumes::ExpansionProgress,
+    volumes: volumes::VolumeExpansionProgress,
 }
 
 async fn execute(
@@ -401,11 +404,11 @@ async fn execute(
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
     seen: &ClusterSnapshot,
-) -> Result<ExecutionOutcome, Error> {
+) -> Result<ReconcilePlanOutcome, Error> {
     let changed = apply::apply(context, cluster, &plan.objects, seen).await?;
-    let mut done = ExecutionOutcome {
+    let mut done = ReconcilePlanOutcome {
         requests: operator_executor::execute(&*seen.servers, plan, &seen.observed).await,
-        ..ExecutionOutcome::default()
+        ..ReconcilePlanOutcome::default()
     };
     for event in &done.requests.events {
         let (about, kind) = (reference(cluster), EventType::Normal);
@@ -423,7 +426,7 @@ async fn execute(
     for refused in future::join_all(restarted).await {
         done.not_restarted = done.not_restarted.or(refused?);
     }
-    if let Some(Disruption::Rebuild(broker)) = &plan.disruption
+    if let Some(DisruptivePlanStep::Rebuild(broker)) = &plan.disruption
         && !changed.contains(&broker.stateful_set)
     {
         done.not_restarted = volumes::rebuild(context, cluster, broker).await?;
@@ -435,7 +438,7 @@ async fn execute(
     // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
     // for Ingresses do.
     match apply::console(context, cluster, &plan.objects, seen).await {
-        Err(error) if error.is_permanent() => done.requests.refusals.push(RejectedChange {
+        Err(error) if error.is_permanent() => done.requests.refusals.push(RejectedSpecChange {
             reason: "ConsoleRefused",
             message: error.to_string(),
         }),
@@ -491,7 +494,7 @@ fn requeue_interval(
 /// After a failure, the next reconcile of this object waits longer each time. Other objects are not
 /// affected.
 pub fn error_policy(
-    object: Arc<GuardedCluster>,
+    object: Arc<RocketClusterParseResult>,
     error: &Error,
     context: Arc<ReconcileContext>,
 ) -> Action {

@@ -13,7 +13,7 @@ use kube::api::ListParams;
 use operator_core::api::RocketCluster;
 use operator_core::build::CLAIM;
 use operator_core::plan::{ObservedCluster, desired_pods};
-use operator_core::validate::ValidatedCluster;
+use operator_core::validate::ValidatedClusterSpec;
 
 use crate::controller::context::ReconcileContext;
 
@@ -31,7 +31,7 @@ const NODE_LOST: &str = "NodeNotReady";
 pub(super) async fn latest_warnings(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    validated: &ValidatedCluster,
+    validated: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BTreeMap<String, String> {
     let api: Api<Event> = Api::namespaced(context.client.clone(), &validated.namespace);

@@ -16,7 +16,7 @@ use operator_core::build::{LABEL_CLUSTER, labels};
 use operator_core::names;
 use operator_core::plan::{ObservedCluster, effective_security};
 use operator_core::security::{self, SecretData};
-use operator_core::validate::{PasswordRotation, ValidatedCluster};
+use operator_core::validate::{PasswordRotation, ValidatedClusterSpec};
 use operator_executor::ClusterAdmin;
 use remoting::signature::{self, Credentials};
 use remoting::tls::{self, PemBundle};
@@ -30,7 +30,7 @@ use crate::error::{Error, KubeResultExt, is_conflict};
 /// As whom the operator asks the servers of a cluster. It has no `Debug`, so that it gets into no
 /// log.
 #[derive(Clone, PartialEq, Eq)]
-struct ClientIdentity {
+struct OperatorClientCredentials {
     /// Name and password of a user.
     user: Option<(String, String)>,
     tls: Option<PemBundle>,
@@ -41,10 +41,16 @@ const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// The clients for clusters with users or TLS, by namespace and name.
 #[derive(Default)]
-pub(crate) struct ClientCache(Mutex<HashMap<(String, String), (ClientIdentity, RemotingClient)>>);
+pub(crate) struct AdminClientCache(
+    Mutex<HashMap<(String, String), (OperatorClientCredentials, RemotingClient)>>,
+);
 
-impl ClientCache {
-    fn get(&self, namespace: &str, name: &str) -> Option<(ClientIdentity, RemotingClient)> {
+impl AdminClientCache {
+    fn get(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Option<(OperatorClientCredentials, RemotingClient)> {
         let clients = self.0.lock().ok()?;
         let key = (namespace.to_owned(), name.to_owned());
         clients.get(&key).cloned()
@@ -67,7 +73,7 @@ impl ClientCache {
         &self,
         namespace: &str,
         name: &str,
-        client: Option<(ClientIdentity, RemotingClient)>,
+        client: Option<(OperatorClientCredentials, RemotingClient)>,
     ) {
         let Ok(mut clients) = self.0.lock() else {
             return;
@@ -88,7 +94,7 @@ impl ClientCache {
 pub(super) async fn cluster_admin(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    validated: &ValidatedCluster,
+    validated: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Result<Arc<dyn ClusterAdmin>, Error> {
     let (namespace, name) = (&validated.namespace, &validated.name);
@@ -118,7 +124,7 @@ pub(super) async fn cluster_admin(
     Ok(context.admin.with_client(&client))
 }
 
-fn connect(identity: &ClientIdentity) -> Result<RemotingClient, tls::TlsSetupError> {
+fn connect(identity: &OperatorClientCredentials) -> Result<RemotingClient, tls::TlsSetupError> {
     let credentials = identity.user.clone().map(|(access_key, secret_key)| {
         Arc::new(Credentials {
             access_key,
@@ -147,13 +153,16 @@ pub(super) fn unusable(name: &str, problem: &dyn std::fmt::Display) -> Error {
 struct SecretReconciler<'a> {
     context: &'a ReconcileContext,
     cluster: &'a RocketCluster,
-    validated: &'a ValidatedCluster,
+    validated: &'a ValidatedClusterSpec,
     api: Api<Secret>,
 }
 
 impl SecretReconciler<'_> {
     /// `None`: the cluster has neither users nor TLS, or it is paused and has no Secrets yet.
-    async fn identity(&self, observed: &ObservedCluster) -> Result<Option<ClientIdentity>, Error> {
+    async fn identity(
+        &self,
+        observed: &ObservedCluster,
+    ) -> Result<Option<OperatorClientCredentials>, Error> {
         let now = effective_security(self.validated, observed);
         if now.is_disabled() {
             return Ok(None);
@@ -182,7 +191,7 @@ impl SecretReconciler<'_> {
             }
             None => None,
         };
-        Ok(Some(ClientIdentity { user, tls }))
+        Ok(Some(OperatorClientCredentials { user, tls }))
     }
 
     /// The content of a TLS Secret. It is verified before the first server gets its certificate.

@@ -24,9 +24,10 @@ use operator_core::build::{
 };
 use operator_core::names;
 use operator_core::plan::{
-    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, RestartRequest, recorded_keys,
+    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency,
+    recorded_keys,
 };
-use operator_core::validate::ValidatedCluster;
+use operator_core::validate::ValidatedClusterSpec;
 use operator_executor::{ClusterAdmin, with_existing_brokers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -40,18 +41,18 @@ pub(crate) struct ClusterSnapshot {
     pub(super) observed: ObservedCluster,
     /// The way to the cluster's servers.
     pub(super) servers: Arc<dyn ClusterAdmin>,
-    pub(super) service_accounts: OwnedObjects,
-    pub(super) config_maps: OwnedObjects,
-    pub(super) services: OwnedObjects,
-    pub(super) pod_disruption_budgets: OwnedObjects,
-    pub(super) network_policies: OwnedObjects,
-    pub(super) stateful_sets: OwnedObjects,
-    pub(super) deployments: OwnedObjects,
-    pub(super) ingresses: OwnedObjects,
+    pub(super) service_accounts: OwnedKubeObjects,
+    pub(super) config_maps: OwnedKubeObjects,
+    pub(super) services: OwnedKubeObjects,
+    pub(super) pod_disruption_budgets: OwnedKubeObjects,
+    pub(super) network_policies: OwnedKubeObjects,
+    pub(super) stateful_sets: OwnedKubeObjects,
+    pub(super) deployments: OwnedKubeObjects,
+    pub(super) ingresses: OwnedKubeObjects,
 }
 
 /// Objects of one kind that belong to exactly this RocketCluster, by name.
-pub(super) type OwnedObjects = BTreeMap<String, ObjectMeta>;
+pub(super) type OwnedKubeObjects = BTreeMap<String, ObjectMeta>;
 
 /// A pod may be without a node for this long before it counts as failing, because a new node may
 /// appear.
@@ -59,28 +60,28 @@ const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
 
 /// The objects of a cluster as they were read.
 #[derive(Serialize, Deserialize)]
-pub(super) struct LiveObjects {
-    service_accounts: OwnedObjects,
+pub(super) struct LiveKubeObjects {
+    service_accounts: OwnedKubeObjects,
     config_maps: Vec<ConfigMap>,
-    pod_disruption_budgets: OwnedObjects,
-    network_policies: OwnedObjects,
+    pod_disruption_budgets: OwnedKubeObjects,
+    network_policies: OwnedKubeObjects,
     services: Vec<Service>,
     stateful_sets: Vec<StatefulSet>,
     deployments: Vec<Deployment>,
-    ingresses: OwnedObjects,
+    ingresses: OwnedKubeObjects,
     pods: Vec<Pod>,
 }
 
 /// The same in a tenth of the memory, for clusters that nobody changes.
 #[derive(Clone)]
-pub(crate) struct PackedSnapshot {
+pub(crate) struct CompressedClusterSnapshot {
     /// JSON in zlib's format.
     objects: Arc<[u8]>,
     servers: Arc<dyn ClusterAdmin>,
     pub(super) events: BTreeMap<String, String>,
 }
 
-impl PackedSnapshot {
+impl CompressedClusterSnapshot {
     pub(super) fn new(objects: Arc<[u8]>, servers: &Arc<dyn ClusterAdmin>) -> Self {
         Self {
             objects,
@@ -90,8 +91,8 @@ impl PackedSnapshot {
     }
 
     /// `None` if it cannot be read, which leads to a new read of the objects.
-    pub(super) fn unpack(&self, cluster: &ValidatedCluster) -> Option<ClusterSnapshot> {
-        let read: LiveObjects =
+    pub(super) fn unpack(&self, cluster: &ValidatedClusterSpec) -> Option<ClusterSnapshot> {
+        let read: LiveKubeObjects =
             serde_json::from_reader(BufReader::new(ZlibDecoder::new(&*self.objects))).ok()?;
         let mut seen = read.into_snapshot(cluster, &self.servers);
         seen.observed.events.clone_from(&self.events);
@@ -102,8 +103,8 @@ impl PackedSnapshot {
 /// Reads the cluster's objects.
 pub(super) async fn read(
     context: &ReconcileContext,
-    cluster: &ValidatedCluster,
-) -> Result<LiveObjects, Error> {
+    cluster: &ValidatedClusterSpec,
+) -> Result<LiveKubeObjects, Error> {
     let (
         service_accounts,
         config_maps,
@@ -125,7 +126,7 @@ pub(super) async fn read(
         if_allowed(cluster, metadata::<Ingress>(context, cluster)),
         list::<Pod>(context, cluster),
     )?;
-    Ok(LiveObjects {
+    Ok(LiveKubeObjects {
         service_accounts,
         config_maps: retain_owned(cluster, config_maps),
         pod_disruption_budgets,
@@ -138,19 +139,19 @@ pub(super) async fn read(
     })
 }
 
-fn retain_owned<K: Resource>(cluster: &ValidatedCluster, mut objects: Vec<K>) -> Vec<K> {
+fn retain_owned<K: Resource>(cluster: &ValidatedClusterSpec, mut objects: Vec<K>) -> Vec<K> {
     objects.retain(|object| is_owned(cluster, object.meta()));
     objects
 }
 
-fn children<K: Resource>(objects: &[K]) -> OwnedObjects {
+fn children<K: Resource>(objects: &[K]) -> OwnedKubeObjects {
     objects
         .iter()
         .map(|object| (object.name_any(), object.meta().clone()))
         .collect()
 }
 
-impl LiveObjects {
+impl LiveKubeObjects {
     pub(super) fn pack(&self) -> Option<Arc<[u8]>> {
         let mut packed = ZlibEncoder::new(Vec::new(), Compression::fast());
         serde_json::to_writer(&mut packed, self).ok()?;
@@ -160,7 +161,7 @@ impl LiveObjects {
     /// What decisions need of the objects. The reports of the cluster's servers are still missing.
     pub(super) fn into_snapshot(
         self,
-        cluster: &ValidatedCluster,
+        cluster: &ValidatedClusterSpec,
         servers: &Arc<dyn ClusterAdmin>,
     ) -> ClusterSnapshot {
         let services = &self.services;
@@ -219,7 +220,7 @@ impl LiveObjects {
     }
 }
 
-fn selector(cluster: &ValidatedCluster) -> ListParams {
+fn selector(cluster: &ValidatedClusterSpec) -> ListParams {
     ListParams::default().labels(&format!(
         "{LABEL_CLUSTER}={},{LABEL_MANAGED_BY}={MANAGED_BY}",
         cluster.name
@@ -229,7 +230,7 @@ fn selector(cluster: &ValidatedCluster) -> ListParams {
 /// Reads objects of the console. A new image may run with the permissions of an older chart, which
 /// had no console. That only matters to clusters that want one.
 async fn if_allowed<T: Default>(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     read: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     match read.await {
@@ -238,7 +239,10 @@ async fn if_allowed<T: Default>(
     }
 }
 
-async fn list<K>(context: &ReconcileContext, cluster: &ValidatedCluster) -> Result<Vec<K>, Error>
+async fn list<K>(
+    context: &ReconcileContext,
+    cluster: &ValidatedClusterSpec,
+) -> Result<Vec<K>, Error>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
         + Clone
@@ -257,8 +261,8 @@ where
 
 async fn metadata<K>(
     context: &ReconcileContext,
-    cluster: &ValidatedCluster,
-) -> Result<OwnedObjects, Error>
+    cluster: &ValidatedClusterSpec,
+) -> Result<OwnedKubeObjects, Error>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
         + Clone
@@ -283,7 +287,7 @@ where
 /// Whether an object belongs to this RocketCluster, and not to an earlier one with the same name
 /// that is still being deleted. Objects of an earlier one that was deleted with `--cascade=orphan`
 /// have no owner; they get this one.
-fn is_owned(cluster: &ValidatedCluster, meta: &ObjectMeta) -> bool {
+fn is_owned(cluster: &ValidatedClusterSpec, meta: &ObjectMeta) -> bool {
     let Some(uid) = &cluster.uid else { return true };
     let owners = meta.owner_references.as_deref().unwrap_or_default();
     owners.is_empty() || owners.iter().any(|owner| owner.uid == *uid)
@@ -326,8 +330,8 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         terminating: pod.metadata.deletion_timestamp.is_some(),
         trouble: failure_reason(pod),
         restart: match annotation(ANNOTATION_RESTART) {
-            Some("in-turn") => Some(RestartRequest::InTurn),
-            Some("now") => Some(RestartRequest::Now),
+            Some("in-turn") => Some(PodRestartUrgency::InTurn),
+            Some("now") => Some(PodRestartUrgency::Now),
             _ => None,
         },
         ignored: annotation(ANNOTATION_IGNORE) == Some("true"),

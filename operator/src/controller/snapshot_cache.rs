@@ -1,8 +1,8 @@
 //! Remembers what was read last of each cluster, so that an unchanged cluster costs no requests.
 //!
-//! Watches report every change of these objects, and [`SnapshotCache::invalidate`] then forgets
-//! them. A plan that wants to change anything is never based on what is remembered here: it is made
-//! again from a new read.
+//! Watches report every change of these objects, and [`ClusterSnapshotCache::invalidate`] then
+//! forgets them. A plan that wants to change anything is never based on what is remembered here: it
+//! is made again from a new read.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,13 +20,13 @@ const MAX_CLUSTERS: usize = 10_000;
 /// Namespace and name.
 type ClusterKey = (String, String);
 
-struct SnapshotCacheEntry<T> {
+struct ClusterSnapshotCacheEntry<T> {
     /// The number of reported changes.
     changes: u64,
     seen: Option<(Instant, Arc<T>)>,
 }
 
-impl<T> Default for SnapshotCacheEntry<T> {
+impl<T> Default for ClusterSnapshotCacheEntry<T> {
     fn default() -> Self {
         Self {
             changes: 0,
@@ -35,13 +35,13 @@ impl<T> Default for SnapshotCacheEntry<T> {
     }
 }
 
-pub(crate) struct SnapshotCache<T> {
+pub(crate) struct ClusterSnapshotCache<T> {
     /// Without watches nothing is remembered.
     watches: AtomicBool,
-    clusters: Mutex<HashMap<ClusterKey, SnapshotCacheEntry<T>>>,
+    clusters: Mutex<HashMap<ClusterKey, ClusterSnapshotCacheEntry<T>>>,
 }
 
-impl<T> Default for SnapshotCache<T> {
+impl<T> Default for ClusterSnapshotCache<T> {
     fn default() -> Self {
         Self {
             watches: AtomicBool::new(false),
@@ -50,7 +50,7 @@ impl<T> Default for SnapshotCache<T> {
     }
 }
 
-impl<T: Clone> SnapshotCache<T> {
+impl<T: Clone> ClusterSnapshotCache<T> {
     /// Changes are reported from now on.
     pub(crate) fn watch_started(&self) {
         self.clear();

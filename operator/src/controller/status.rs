@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{GuardedCluster, reference, warn};
+use super::{RocketClusterParseResult, reference, warn};
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_not_found};
 
@@ -103,7 +103,7 @@ pub(super) async fn write_failed(
 /// accepted it. Its status cannot be parsed either.
 pub(super) async fn write_unreadable(
     context: &ReconcileContext,
-    object: &GuardedCluster,
+    object: &RocketClusterParseResult,
     error: &str,
 ) -> Result<(), Error> {
     let message = format!("this object cannot be read as a RocketCluster: {error}");

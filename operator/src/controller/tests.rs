@@ -40,7 +40,7 @@ async fn reconcile_once(
     name: &str,
 ) -> Result<Action, Error> {
     let object = fake.get("rocketclusters", name).unwrap();
-    let object: GuardedCluster = serde_json::from_value(object).unwrap();
+    let object: RocketClusterParseResult = serde_json::from_value(object).unwrap();
     reconcile(Arc::new(object), context.clone()).await
 }
 
@@ -837,8 +837,10 @@ async fn failures_cost_a_growing_pause_of_their_own() {
     let context = fake.context();
     let object = |name: &str| {
         Arc::new(
-            serde_json::from_value::<GuardedCluster>(fake.get("rocketclusters", name).unwrap())
-                .unwrap(),
+            serde_json::from_value::<RocketClusterParseResult>(
+                fake.get("rocketclusters", name).unwrap(),
+            )
+            .unwrap(),
         )
     };
     let error = Error::Foreign {

@@ -12,7 +12,7 @@ use operator_core::upgrade_queue::{
     PendingUpgrade, UpgradeQueueEntry, is_forced, is_updating, policy_blocker, queue_blocker,
 };
 
-use super::GuardedCluster;
+use super::RocketClusterParseResult;
 use super::status::{now, write};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
@@ -80,7 +80,7 @@ async fn list(
     context: &ReconcileContext,
     version: &str,
 ) -> Result<Arc<[UpgradeQueueEntry]>, Error> {
-    let scopes: Vec<Api<GuardedCluster>> = if context.namespaces.is_empty() {
+    let scopes: Vec<Api<RocketClusterParseResult>> = if context.namespaces.is_empty() {
         vec![Api::all(context.client.clone())]
     } else {
         context

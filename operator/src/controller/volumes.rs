@@ -14,15 +14,15 @@ use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::{CLAIM, ClusterComponent, LABEL_CLUSTER};
-use operator_core::plan::group::BrokerGroupState;
+use operator_core::plan::group::ObservedBrokerGroup;
 use operator_core::plan::{
-    ObservedCluster, PodRestart, ReconcilePlan, RejectedChange, VolumeExpansion, desired_pods,
+    ObservedCluster, PodRestart, ReconcilePlan, RejectedSpecChange, VolumeExpansion, desired_pods,
     requested_size,
 };
 use operator_core::validate::size_bytes;
 use serde_json::json;
 
-use super::apply::{self, RemovalMode, RemovalOutcome};
+use super::apply::{self, PodRemovalMode, PodRemovalOutcome};
 use super::reference;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_not_found};
@@ -35,9 +35,9 @@ const LOST_AFTER_SECONDS: i64 = 30;
 
 /// What is left to do.
 #[derive(Default)]
-pub(super) struct ExpansionProgress {
+pub(super) struct VolumeExpansionProgress {
     pub(super) waiting: Option<String>,
-    pub(super) refusals: Vec<RejectedChange>,
+    pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
 fn api<K>(context: &ReconcileContext, cluster: &RocketCluster) -> Api<K>
@@ -52,8 +52,8 @@ pub(super) async fn expand(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
-) -> Result<ExpansionProgress, Error> {
-    let mut left = ExpansionProgress::default();
+) -> Result<VolumeExpansionProgress, Error> {
+    let mut left = VolumeExpansionProgress::default();
     if plan.grow.is_empty() {
         return Ok(left);
     }
@@ -73,11 +73,11 @@ pub(super) async fn expand(
         let mut all_grown = true;
         for claim in all.items.iter().filter(is_own) {
             match expand_claim(&claims, claim, step).await? {
-                ExpansionState::Grown => continue,
-                ExpansionState::Growing(why) => {
+                VolumeExpansionState::Grown => continue,
+                VolumeExpansionState::Growing(why) => {
                     left.waiting.get_or_insert(why);
                 }
-                ExpansionState::Refused(why) => left.refusals.push(why),
+                VolumeExpansionState::Refused(why) => left.refusals.push(why),
             }
             all_grown = false;
         }
@@ -99,24 +99,24 @@ pub(super) async fn expand(
     Ok(left)
 }
 
-enum ExpansionState {
+enum VolumeExpansionState {
     Grown,
     Growing(String),
-    Refused(RejectedChange),
+    Refused(RejectedSpecChange),
 }
 
 async fn expand_claim(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
     step: &VolumeExpansion,
-) -> Result<ExpansionState, Error> {
+) -> Result<VolumeExpansionState, Error> {
     let (name, wanted) = (claim.name_any(), size_bytes(&step.to));
     let status = claim.status.as_ref();
     let capacity = status
         .and_then(|status| status.capacity.as_ref()?.get("storage").cloned())
         .map(|size| size.0);
     if capacity.as_deref().and_then(size_bytes) >= wanted {
-        return Ok(ExpansionState::Grown);
+        return Ok(VolumeExpansionState::Grown);
     }
     if requested_size(claim).as_deref().and_then(size_bytes) != wanted {
         let patch = json!({
@@ -131,7 +131,7 @@ async fn expand_claim(
             // The claim was replaced meanwhile.
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
             Err(kube::Error::Api(said)) if matches!(said.code, 403 | 422) => {
-                return Ok(ExpansionState::Refused(RejectedChange {
+                return Ok(VolumeExpansionState::Refused(RejectedSpecChange {
                     reason: "VolumeNotGrown",
                     message: format!(
                         "storage.size: {name} does not get {}: {}; it has {} and stays so until storage.size is one that Kubernetes accepts",
@@ -141,7 +141,7 @@ async fn expand_claim(
             }
             Err(error) => return Err(error).during(|| format!("enlarge {name}")),
         }
-        return Ok(ExpansionState::Growing(format!(
+        return Ok(VolumeExpansionState::Growing(format!(
             "{name} is growing to {}",
             step.to
         )));
@@ -157,7 +157,7 @@ async fn expand_claim(
         .iter()
         .any(|(kind, _)| *kind == "FileSystemResizePending")
     {
-        return Ok(ExpansionState::Grown);
+        return Ok(VolumeExpansionState::Grown);
     }
     let why = told
         .iter()
@@ -165,7 +165,7 @@ async fn expand_claim(
         .find(|m| !m.is_empty());
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     let has = capacity.as_deref().unwrap_or("less");
-    Ok(ExpansionState::Growing(format!(
+    Ok(VolumeExpansionState::Growing(format!(
         "{name} has {has} of {}{why}",
         step.to
     )))
@@ -239,7 +239,7 @@ pub(super) async fn replace_lost(
         if wanted.component != ClusterComponent::Broker || !is_stuck {
             continue;
         }
-        let group = BrokerGroupState::observe(&plan.cluster, observed, wanted.group);
+        let group = ObservedBrokerGroup::observe(&plan.cluster, observed, wanted.group);
         let has_other_master = group.master.as_ref().is_some_and(|m| {
             *m != wanted.pod
                 && observed
@@ -301,10 +301,10 @@ pub(super) async fn rebuild(
     let claim = claim.during(|| format!("read {name}"))?;
     // The pod is still the same after the claim was read, so this is its claim, and not that of its
     // successor.
-    match apply::remove_pod(context, cluster, broker, RemovalMode::Dry).await? {
-        RemovalOutcome::Done => {}
-        RemovalOutcome::Replaced => return Ok(None),
-        RemovalOutcome::Refused(reason) => return Ok(Some(reason)),
+    match apply::remove_pod(context, cluster, broker, PodRemovalMode::Dry).await? {
+        PodRemovalOutcome::Done => {}
+        PodRemovalOutcome::Replaced => return Ok(None),
+        PodRemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
     if let Some(claim) = claim {
         remove(&claims, &name, claim.uid()).await?;

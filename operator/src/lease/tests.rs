@@ -14,45 +14,45 @@ fn held_by(holder: &str, renewals: i64) -> LeaseSpec {
 fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
-    let mut watch = LeaseObserver::default();
+    let mut watch = LeaderLeaseObserver::default();
     // The time in the Lease is decades old, but it is not used.
     assert_eq!(
         watch.next(&held_by("other", 1), "me", at(0)),
-        LeaseAction::Wait
+        LeaderLeaseAction::Wait
     );
     assert_eq!(
         watch.next(&held_by("other", 1), "me", at(14)),
-        LeaseAction::Wait
+        LeaderLeaseAction::Wait
     );
     // The Lease was renewed, so the wait begins again.
     assert_eq!(
         watch.next(&held_by("other", 2), "me", at(14)),
-        LeaseAction::Wait
+        LeaderLeaseAction::Wait
     );
     assert_eq!(
         watch.next(&held_by("other", 2), "me", at(28)),
-        LeaseAction::Wait
+        LeaderLeaseAction::Wait
     );
     assert_eq!(
         watch.next(&held_by("other", 2), "me", at(29)),
-        LeaseAction::Take
+        LeaderLeaseAction::Take
     );
 }
 
 #[test]
 fn a_lease_that_is_ours_or_given_back_is_taken_at_once() {
-    let mut watch = LeaseObserver::default();
+    let mut watch = LeaderLeaseObserver::default();
     assert_eq!(
         watch.next(&held_by("me", 1), "me", Instant::now()),
-        LeaseAction::Take
+        LeaderLeaseAction::Take
     );
     assert_eq!(
         watch.next(&held_by("", 1), "me", Instant::now()),
-        LeaseAction::Take
+        LeaderLeaseAction::Take
     );
     assert_eq!(
         watch.next(&LeaseSpec::default(), "me", Instant::now()),
-        LeaseAction::Take
+        LeaderLeaseAction::Take
     );
 }
 

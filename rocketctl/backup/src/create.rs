@@ -5,14 +5,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use store::{LogExtent, ReadOnlyCommitLog};
+use store::{CommitLogExtent, ReadOnlyCommitLog};
 
 use crate::manifest::{
-    BackupManifest, BackupObject, CommitLogPart, NamedBackup, checksum, object_name, version,
+    BackupCommitLogPart, BackupManifest, BackupObject, NamedBackup, checksum, object_name, version,
 };
 use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, tail};
 use crate::prune::prune_from;
-use crate::{BackupError, BackupRepository, PruneSummary};
+use crate::{BackupError, BackupPruneSummary, BackupRepository};
 
 /// Number of parts of the log that are read and uploaded at once.
 pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
@@ -36,7 +36,7 @@ pub(crate) const DLEDGER_DIR: &str = "dledger/";
 
 /// The store of a broker, which may be running.
 #[derive(Debug)]
-pub struct BackupSource {
+pub struct BackupSourceStore {
     root: PathBuf,
     commit_log: Option<PathBuf>,
     /// The newest backup, with its name.
@@ -65,7 +65,7 @@ pub struct BackupSummary {
 }
 
 /// What the store says about the log of the last backup.
-enum LogContinuity {
+enum BackupLogContinuity {
     /// The first so many parts are still the same.
     With(usize),
     /// Everything that was saved is deleted here.
@@ -77,7 +77,7 @@ enum LogContinuity {
     Not,
 }
 
-impl BackupSource {
+impl BackupSourceStore {
     /// `root` is `storePathRootDir`. `commit_log` is `storePathCommitLog` or
     /// `storePathDLedgerCommitLog`, if it is set.
     pub fn new(root: PathBuf, commit_log: Option<PathBuf>) -> Self {
@@ -126,12 +126,12 @@ impl BackupSource {
         to: &BackupRepository,
         since_ms: i64,
         now_ms: i64,
-    ) -> Result<PruneSummary, BackupError> {
+    ) -> Result<BackupPruneSummary, BackupError> {
         match &self.last {
             Some((_, last)) if self.wrote_newest() => {
                 prune_from(to, last.began.max(last.continuous_since), since_ms, now_ms).await
             }
-            _ => Ok(PruneSummary::default()),
+            _ => Ok(BackupPruneSummary::default()),
         }
     }
 
@@ -180,14 +180,14 @@ impl BackupSource {
             ..BackupManifest::default()
         };
         let compared = if is_before(to, &log, &extent, last).await? {
-            LogContinuity::Before
+            BackupLogContinuity::Before
         } else {
             let (log, extent, last) = (log.clone(), extent.clone(), last.clone());
             blocking(move || check_continuity(&log, &extent, &last)).await?
         };
         let (keep, missed) = match compared {
-            LogContinuity::With(keep) => (keep, None),
-            LogContinuity::Before => {
+            BackupLogContinuity::With(keep) => (keep, None),
+            BackupLogContinuity::Before => {
                 self.own = None;
                 return Ok(Some(BackupSummary {
                     time: last.time,
@@ -197,12 +197,16 @@ impl BackupSource {
                     copied: Some(extent.range.end),
                 }));
             }
-            LogContinuity::Behind if self.wrote_newest() || !to.has_conflict(last).await? => (
-                0,
-                Some(last.end..extent.range.start).filter(|r| !r.is_empty()),
-            ),
-            LogContinuity::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
-            LogContinuity::Behind | LogContinuity::Not => {
+            BackupLogContinuity::Behind
+                if self.wrote_newest() || !to.has_conflict(last).await? =>
+            {
+                (
+                    0,
+                    Some(last.end..extent.range.start).filter(|r| !r.is_empty()),
+                )
+            }
+            BackupLogContinuity::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
+            BackupLogContinuity::Behind | BackupLogContinuity::Not => {
                 self.own = None;
                 to.mark_conflict(last).await?;
                 return Err(BackupError::OtherLog {
@@ -266,14 +270,14 @@ impl BackupSource {
             .buffered(CONCURRENT_TRANSFERS)
             .map_ok(|part| part.inspect(|part| advance(part.object.length)));
         let Some(parts) = parts
-            .try_collect::<Vec<Option<CommitLogPart>>>()
+            .try_collect::<Vec<Option<BackupCommitLogPart>>>()
             .await?
             .into_iter()
             .collect()
         else {
             return Ok(None);
         };
-        let parts: Vec<CommitLogPart> = parts;
+        let parts: Vec<BackupCommitLogPart> = parts;
         uploaded += parts.iter().map(|part| part.object.length).sum::<u64>();
         next.log = [&saved[..keep], &parts].concat();
         next.segment_size = size;
@@ -327,7 +331,7 @@ async fn missing(
 async fn is_before(
     to: &BackupRepository,
     log: &ReadOnlyCommitLog,
-    extent: &LogExtent,
+    extent: &CommitLogExtent,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
     let (size, end) = (last.segment_size, extent.range.end);
@@ -357,7 +361,7 @@ async fn is_before(
 async fn has_same_start(
     to: &BackupRepository,
     log: &ReadOnlyCommitLog,
-    extent: &LogExtent,
+    extent: &CommitLogExtent,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
     let size = last.segment_size;
@@ -378,34 +382,34 @@ async fn has_same_start(
 /// Compares the log of the last backup with the store.
 fn check_continuity(
     log: &ReadOnlyCommitLog,
-    extent: &LogExtent,
+    extent: &CommitLogExtent,
     last: &BackupManifest,
-) -> Result<LogContinuity, BackupError> {
+) -> Result<BackupLogContinuity, BackupError> {
     if last.log.is_empty() {
-        return Ok(LogContinuity::With(0));
+        return Ok(BackupLogContinuity::With(0));
     }
     let size = last.segment_size;
     if extent.segment_size != size {
-        return Ok(LogContinuity::Not);
+        return Ok(BackupLogContinuity::Not);
     }
     match log.read(size, tail(last.start(), last.end, size))? {
         Some(bytes) if checksum(&bytes) == last.tail => {
-            return Ok(LogContinuity::With(last.log.len()));
+            return Ok(BackupLogContinuity::With(last.log.len()));
         }
-        None if extent.range.start >= last.end => return Ok(LogContinuity::Behind),
+        None if extent.range.start >= last.end => return Ok(BackupLogContinuity::Behind),
         _ => {}
     }
     // The end of the log was cut off, for example on a slave whose master did not have it.
     for (at, part) in last.log.iter().enumerate().rev() {
         match log.read(size, part.range())? {
             Some(bytes) if part.object.matches_content(&bytes) => {
-                return Ok(LogContinuity::With(at + 1));
+                return Ok(BackupLogContinuity::With(at + 1));
             }
             Some(_) => {}
             None => break,
         }
     }
-    Ok(LogContinuity::Not)
+    Ok(BackupLogContinuity::Not)
 }
 
 /// Reads all small files, and how much of the log can be saved.
@@ -415,7 +419,7 @@ fn check_continuity(
 fn state(
     root: &Path,
     log: &ReadOnlyCommitLog,
-) -> Result<(BTreeMap<String, Vec<u8>>, LogExtent), BackupError> {
+) -> Result<(BTreeMap<String, Vec<u8>>, CommitLogExtent), BackupError> {
     let path = log.dir().join(TABLES);
     let tables = || {
         if log.is_dledger() {
@@ -515,7 +519,7 @@ async fn upload(
     segment_size: u64,
     range: Range<u64>,
     time: i64,
-) -> Result<Option<CommitLogPart>, BackupError> {
+) -> Result<Option<BackupCommitLogPart>, BackupError> {
     let (log, from) = (log.clone(), range.start);
     let read = blocking(move || {
         let bytes = log.read(segment_size, range)?;
@@ -524,7 +528,7 @@ async fn upload(
     let Some((object, bytes)) = read.await? else {
         return Ok(None);
     };
-    let part = CommitLogPart { from, object };
+    let part = BackupCommitLogPart { from, object };
     to.put(&part.name(), bytes).await?;
     Ok(Some(part))
 }

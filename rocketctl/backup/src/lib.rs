@@ -25,11 +25,12 @@ pub mod plan;
 mod prune;
 mod restore;
 
-pub use create::{BackupSource, BackupSummary};
+pub use create::{BackupSourceStore, BackupSummary};
 pub use error::BackupError;
 pub use manifest::{BackupManifest, BackupObject, NamedBackup};
 pub use objects::BackupRepository;
-pub use prune::{PruneSummary, prune};
+pub use prune::{BackupPruneSummary, prune};
 pub use restore::{
-    RestorePoint, RestoreSummary, VerifySummary, has_store, list, most_complete, restore, verify,
+    BackupVerifySummary, RestorePoint, RestoreSummary, has_store, list, most_complete, restore,
+    verify,
 };

@@ -40,7 +40,7 @@ pub struct BackupManifest {
     /// continuation of this one.
     pub tail: String,
     /// The CommitLog, in order and without gaps. No part is in two files.
-    pub log: Vec<CommitLogPart>,
+    pub log: Vec<BackupCommitLogPart>,
     /// The other files, by their path in the store's directory.
     pub files: BTreeMap<String, BackupObject>,
 }
@@ -68,7 +68,7 @@ pub struct NamedBackup {
 
 /// A part of the CommitLog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommitLogPart {
+pub struct BackupCommitLogPart {
     /// Position of its first byte.
     pub from: u64,
     #[serde(flatten)]
@@ -98,7 +98,7 @@ impl BackupObject {
     }
 }
 
-impl CommitLogPart {
+impl BackupCommitLogPart {
     pub(crate) fn range(&self) -> Range<u64> {
         self.from..self.from + self.object.length
     }

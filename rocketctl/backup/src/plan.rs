@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use crate::manifest::{BackupManifest, CommitLogPart, object_name, since};
+use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, since};
 
 /// Largest part of the CommitLog in one object. Two are in memory at once.
 pub const MAX_PART: u64 = 64 << 20;
@@ -36,7 +36,7 @@ fn object_end(position: u64, segment_size: u64, max_part: u64) -> u64 {
 /// A part at the end that is not full is uploaded again together with the new bytes, if they fill
 /// it or are more than half as long. So there are never many small parts, and a full one is final.
 pub fn new_parts(
-    saved: &[CommitLogPart],
+    saved: &[BackupCommitLogPart],
     start: u64,
     end: u64,
     segment_size: u64,
@@ -154,8 +154,8 @@ mod tests {
     use super::*;
     use crate::manifest::BackupObject;
 
-    fn part(range: Range<u64>, since: i64) -> CommitLogPart {
-        CommitLogPart {
+    fn part(range: Range<u64>, since: i64) -> BackupCommitLogPart {
+        BackupCommitLogPart {
             from: range.start,
             object: BackupObject {
                 since,
@@ -170,7 +170,7 @@ mod tests {
         const SEGMENT: u64 = 1_000;
         const PART: u64 = 400;
         for step in [1, 7, 130, 999, 2_500] {
-            let (mut parts, mut uploaded, mut end) = (Vec::<CommitLogPart>::new(), 0, 0);
+            let (mut parts, mut uploaded, mut end) = (Vec::<BackupCommitLogPart>::new(), 0, 0);
             for round in 1.. {
                 end += step;
                 let (keep, ranges) = new_parts(&parts, 0, end, SEGMENT, PART);

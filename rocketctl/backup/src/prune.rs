@@ -5,7 +5,7 @@ use crate::{BackupError, BackupRepository, plan};
 
 /// Result of [`prune`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PruneSummary {
+pub struct BackupPruneSummary {
     pub backups: usize,
     pub objects: usize,
 }
@@ -16,7 +16,7 @@ pub async fn prune(
     from: &BackupRepository,
     since_ms: i64,
     now_ms: i64,
-) -> Result<PruneSummary, BackupError> {
+) -> Result<BackupPruneSummary, BackupError> {
     prune_from(from, 0, since_ms, now_ms).await
 }
 
@@ -26,7 +26,7 @@ pub(crate) async fn prune_from(
     first_ms: i64,
     since_ms: i64,
     now_ms: i64,
-) -> Result<PruneSummary, BackupError> {
+) -> Result<BackupPruneSummary, BackupError> {
     let mut named = BTreeSet::new();
     for name in from.names().await? {
         match from.named(&name).await? {
@@ -43,7 +43,7 @@ pub(crate) async fn prune_from(
         .filter_map(|name| BackupManifest::time_of(name))
         .collect();
     let Some((oldest, _)) = plan::choose(&times, Some(since_ms)) else {
-        return Ok(PruneSummary::default());
+        return Ok(BackupPruneSummary::default());
     };
     let remains = from.manifest(&names[oldest]).await?;
     let (kept, old): (Vec<&String>, Vec<&String>) = names[..oldest]
@@ -63,7 +63,7 @@ pub(crate) async fn prune_from(
     for name in &unused {
         from.delete(name).await?;
     }
-    Ok(PruneSummary {
+    Ok(BackupPruneSummary {
         backups: old.len(),
         objects: unused.len(),
     })

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::create::{CONCURRENT_TRANSFERS, DLEDGER_DIR};
-use crate::manifest::{BackupManifest, CommitLogPart};
+use crate::manifest::{BackupCommitLogPart, BackupManifest};
 use crate::plan::{self, add_rows};
 use crate::{BackupError, BackupRepository};
 
@@ -52,7 +52,7 @@ pub struct RestoreSummary {
 
 /// Result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VerifySummary {
+pub struct BackupVerifySummary {
     pub objects: usize,
     pub bytes: u64,
     /// One sentence for each missing or damaged object.
@@ -198,7 +198,7 @@ pub async fn most_complete(
 pub async fn verify(
     from: &BackupRepository,
     point: impl Into<RestorePoint>,
-) -> Result<VerifySummary, BackupError> {
+) -> Result<BackupVerifySummary, BackupError> {
     let (state, log) = find(from, &point.into()).await?;
     let files = state
         .files
@@ -217,7 +217,7 @@ pub async fn verify(
         },
     );
     let checked: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
-    Ok(VerifySummary {
+    Ok(BackupVerifySummary {
         objects: checked.len(),
         bytes: checked.iter().map(|(bytes, _)| bytes).sum(),
         faults: checked.into_iter().filter_map(|(_, fault)| fault).collect(),
@@ -367,7 +367,7 @@ async fn download(
     from: &BackupRepository,
     directory: &Path,
     log: &BackupManifest,
-    part: &CommitLogPart,
+    part: &BackupCommitLogPart,
 ) -> Result<u64, BackupError> {
     let bytes = from.read(&part.name(), &part.object).await?;
     let base = part.from - part.from % log.segment_size;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use backup::{
-    BackupError, BackupRepository, BackupSource, RestorePoint, has_store, list, most_complete,
+    BackupError, BackupRepository, BackupSourceStore, RestorePoint, has_store, list, most_complete,
     prune, restore, verify,
 };
 use futures::TryStreamExt as _;
@@ -35,7 +35,7 @@ struct BackupFixture {
     store: Arc<MessageStore>,
     memory: Arc<InMemory>,
     objects: BackupRepository,
-    source: BackupSource,
+    source: BackupSourceStore,
 }
 
 fn config(root: PathBuf) -> StoreConfig {
@@ -60,7 +60,7 @@ impl BackupFixture {
             store,
             objects: BackupRepository::from_store(memory.clone(), "a/b", "memory"),
             memory,
-            source: BackupSource::new(root, None),
+            source: BackupSourceStore::new(root, None),
         }
     }
 
@@ -155,7 +155,7 @@ async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
     );
 
     // A new process continues with what is there.
-    rig.source = BackupSource::new(rig.dir.path().join("store"), None);
+    rig.source = BackupSourceStore::new(rig.dir.path().join("store"), None);
     rig.send(1);
     assert!(rig.back_up(500_000).await < 15_000);
     assert_eq!(rig.restore(None).await.unwrap(), (0, 301, 301));
@@ -177,7 +177,7 @@ async fn a_crash_before_the_manifest_leaves_the_backup_before_it() {
     let newest = rig.find("backups/").await;
     rig.memory.delete(&newest).await.unwrap();
     assert_eq!(rig.restore(None).await.unwrap(), (0, 20, 20));
-    rig.source = BackupSource::new(rig.dir.path().join("store"), None);
+    rig.source = BackupSourceStore::new(rig.dir.path().join("store"), None);
     rig.back_up(300_000).await;
     assert_eq!(rig.restore(None).await.unwrap(), (0, 40, 40));
     assert!(verify(&rig.objects, None).await.unwrap().faults.is_empty());
@@ -255,7 +255,7 @@ async fn objects_that_somebody_deleted_are_saved_again() {
         let path = rig.find(name).await;
         rig.memory.delete(&path).await.unwrap();
     }
-    rig.source = BackupSource::new(rig.dir.path().join("store"), None);
+    rig.source = BackupSourceStore::new(rig.dir.path().join("store"), None);
     assert!(rig.back_up(200_000).await > 0);
     assert_eq!(list(&rig.objects).await.unwrap(), [100_000]);
     assert_eq!(rig.restore(None).await.unwrap(), (0, 50, 50));
@@ -376,7 +376,7 @@ fn expire_log(rig: &mut BackupFixture) {
     for file in 0..rig.store.written() / SEGMENT {
         fs::remove_file(root.join(format!("commitlog/{:020}", file * SEGMENT))).unwrap();
     }
-    rig.source = BackupSource::new(root, None);
+    rig.source = BackupSourceStore::new(root, None);
 }
 
 #[tokio::test]
@@ -451,7 +451,7 @@ async fn a_wrong_directory_is_refused() {
     let other = BackupFixture::new();
     other.clock.0.store(2, Ordering::Relaxed);
     other.send(60);
-    let mut source = BackupSource::new(other.dir.path().join("store"), None);
+    let mut source = BackupSourceStore::new(other.dir.path().join("store"), None);
     let error = source.back_up(&rig.objects, 200_000).await.unwrap_err();
     assert!(matches!(error, BackupError::OtherLog { .. }), "{error}");
 
@@ -462,7 +462,7 @@ async fn a_wrong_directory_is_refused() {
     fs::create_dir_all(full.join("dledger-n0/data")).unwrap();
     let error = rig.source.back_up(&rig.objects, 300_000).await.unwrap_err();
     assert!(error.to_string().contains("Java broker"), "{error}");
-    let error = BackupSource::new(rig.dir.path().to_owned(), None);
+    let error = BackupSourceStore::new(rig.dir.path().to_owned(), None);
     let error = { error }.back_up(&rig.objects, 1).await.unwrap_err();
     assert!(error.to_string().contains("storePathRootDir"), "{error}");
 }

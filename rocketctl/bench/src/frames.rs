@@ -12,7 +12,7 @@ use remoting::signature::Credentials;
 const UNIQ_KEY_PREFIX: &str = "7F00000100002A139A5518B4AAC2";
 
 /// A request frame. Its variable parts have a fixed length.
-pub(crate) struct RequestTemplate {
+pub(crate) struct BenchRequestTemplate {
     bytes: Vec<u8>,
     counter_at: Option<usize>,
     offset_at: Option<usize>,
@@ -45,7 +45,7 @@ const SUSPEND: u32 = 2;
 
 /// How a pull reads its queue.
 #[derive(Default)]
-pub(crate) struct PullOptions<'a> {
+pub(crate) struct BenchPullOptions<'a> {
     /// An SQL92 expression without characters that JSON escapes.
     pub(crate) filter: Option<&'a str>,
     /// How long the broker waits for a message.
@@ -55,7 +55,7 @@ pub(crate) struct PullOptions<'a> {
 /// Slots are numbered from here, so that every opaque has the same number of digits.
 pub(crate) const FIRST_OPAQUE: u32 = 1_000_000;
 
-impl RequestTemplate {
+impl BenchRequestTemplate {
     /// SEND_MESSAGE_V2 (310) to `topic`/`queue`.
     pub(crate) fn send(topic: &str, queue: u32, slot: u32, body: &[u8]) -> Self {
         Self::send_to(topic, &queue.to_string(), slot, body)
@@ -71,7 +71,7 @@ impl RequestTemplate {
             .windows(needle.len())
             .position(|part| part == needle.as_bytes())
             .map(|at| (at + 5, queues));
-        RequestTemplate {
+        BenchRequestTemplate {
             queues: at,
             ..template
         }
@@ -89,7 +89,7 @@ impl RequestTemplate {
             FIRST_OPAQUE + slot
         );
         let (bytes, at) = frame(header, body);
-        RequestTemplate {
+        BenchRequestTemplate {
             bytes,
             counter_at: Some(at + before_key.len()),
             offset_at: None,
@@ -109,7 +109,7 @@ impl RequestTemplate {
             return self;
         };
         let header = format!("{}{escaped}{}", &header[..at], &header[at..]);
-        RequestTemplate {
+        BenchRequestTemplate {
             bytes: frame(header, body).0,
             // The new properties are behind the time and the queue, and before the counter.
             counter_at: self.counter_at.map(|at| at + longer),
@@ -130,7 +130,7 @@ impl RequestTemplate {
         let mark = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}bench\u{2}";
         let template = Self::send(topic, queue, slot, body).with_properties(mark, body);
         let header = template.header().replacen(r#""f":"0""#, r#""f":"4""#, 1);
-        RequestTemplate {
+        BenchRequestTemplate {
             bytes: frame(header, body).0,
             ..template
         }
@@ -142,7 +142,7 @@ impl RequestTemplate {
         queue: u32,
         slot: u32,
         count: u32,
-        by: &PullOptions<'_>,
+        by: &BenchPullOptions<'_>,
     ) -> Self {
         let (kind, subscription) = match by.filter {
             Some(expression) => ("SQL92", expression),
@@ -161,7 +161,7 @@ impl RequestTemplate {
             FIRST_OPAQUE + slot
         );
         let (bytes, at) = frame(header, &[]);
-        RequestTemplate {
+        BenchRequestTemplate {
             bytes,
             counter_at: None,
             offset_at: Some(at + before_offset.len()),
@@ -179,7 +179,7 @@ impl RequestTemplate {
             FIRST_OPAQUE + slot
         );
         let (bytes, at) = frame(header, &[]);
-        RequestTemplate {
+        BenchRequestTemplate {
             bytes,
             counter_at: None,
             offset_at: None,
@@ -242,7 +242,7 @@ const INVISIBLE_MS: u64 = 1_800_000;
 /// Appends an ACK_MESSAGE (200051) for each message of this response to a pop. Returns their
 /// number.
 pub(crate) fn acknowledge(
-    popped: &ResponseView<'_>,
+    popped: &BenchResponseView<'_>,
     topic: &str,
     group: &str,
     out: &mut Vec<u8>,
@@ -283,7 +283,7 @@ pub(crate) fn acknowledge(
 
 /// Appends the END_TRANSACTION (37) request that commits the half message of this response. Returns
 /// false if the response does not belong to a half message.
-pub(crate) fn end_transaction(half_message: &ResponseView<'_>, out: &mut Vec<u8>) -> bool {
+pub(crate) fn end_transaction(half_message: &BenchResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
         (half_message.field("queueOffset"), half_message.position())
     else {
@@ -313,14 +313,14 @@ fn decimal(into: &mut [u8], mut value: u64) {
 
 /// The parts of a response that are read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ResponseView<'a> {
+pub(crate) struct BenchResponseView<'a> {
     pub(crate) code: i32,
     pub(crate) slot: u32,
     header: &'a [u8],
     pub(crate) body: &'a [u8],
 }
 
-impl<'a> ResponseView<'a> {
+impl<'a> BenchResponseView<'a> {
     /// Takes one answer off the beginning of `bytes`, with its length; `None` if it is not complete
     /// yet.
     pub(crate) fn take(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
@@ -349,7 +349,7 @@ impl<'a> ResponseView<'a> {
             anyhow::bail!("an answer without a request: opaque {opaque}")
         };
         Ok(Some((
-            ResponseView {
+            BenchResponseView {
                 code,
                 slot,
                 header,
@@ -423,7 +423,7 @@ mod tests {
 
     #[test]
     fn signed_requests_differ_and_a_broker_accepts_them() {
-        use protocol::HeaderView;
+        use protocol::RemotingHeaderView;
         use protocol::frame::split_frame;
         use remoting::signature::{SignedRequest, SigningKey};
         let user = Credentials {
@@ -431,11 +431,12 @@ mod tests {
             secret_key: "secret".to_owned(),
             security_token: None,
         };
-        let all = RequestTemplate::send("T", 0, 1, b"body").signed(&user, 3, 1_700_000_000_000);
+        let all =
+            BenchRequestTemplate::send("T", 0, 1, b"body").signed(&user, 3, 1_700_000_000_000);
         assert_ne!(all[0], all[1]);
         for bytes in all {
             let (kind, header, body) = split_frame(&bytes[4..]).unwrap();
-            let header = HeaderView::parse(kind, header).unwrap();
+            let header = RemotingHeaderView::parse(kind, header).unwrap();
             let mut signed = SignedRequest::read(&header, body);
             assert_eq!(signed.access_key().as_deref(), Some("me"));
             assert!(signed.is_signed_by(&SigningKey::new("secret")));
@@ -444,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_half_message_is_committed_by_its_answer() {
-        let mut half = RequestTemplate::half_message("T", 3, 7, b"body");
+        let mut half = BenchRequestTemplate::half_message("T", 3, 7, b"body");
         let (header, body) = parsed(&mut half, 0x1F, 0);
         assert_eq!(
             (&header["extFields"]["f"], &body[..]),
@@ -461,7 +462,7 @@ mod tests {
         let mut bytes = (response.len() as u32 + 4).to_be_bytes().to_vec();
         bytes.extend_from_slice(&(response.len() as u32).to_be_bytes());
         bytes.extend_from_slice(response);
-        let (response, _) = ResponseView::take(&bytes).unwrap().unwrap();
+        let (response, _) = BenchResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert!(end_transaction(&response, &mut out));
         let end: serde_json::Value = serde_json::from_slice(&out[8..]).unwrap();
@@ -471,7 +472,7 @@ mod tests {
     }
 
     fn parsed(
-        template: &mut RequestTemplate,
+        template: &mut BenchRequestTemplate,
         counter: u64,
         offset: u64,
     ) -> (serde_json::Value, Vec<u8>) {
@@ -488,7 +489,11 @@ mod tests {
 
     #[test]
     fn a_send_frame_is_a_v2_send_with_its_own_key() {
-        let (header, body) = parsed(&mut RequestTemplate::send("T", 3, 7, b"hello"), 0xBEEF, 0);
+        let (header, body) = parsed(
+            &mut BenchRequestTemplate::send("T", 3, 7, b"hello"),
+            0xBEEF,
+            0,
+        );
         assert_eq!(body, b"hello");
         assert_eq!(header["code"], 310);
         assert_eq!(header["opaque"], FIRST_OPAQUE + 7);
@@ -503,7 +508,7 @@ mod tests {
 
     #[test]
     fn a_send_goes_around_its_queues() {
-        let mut template = RequestTemplate::send_round_robin("T", 10_000, 0, b"hello");
+        let mut template = BenchRequestTemplate::send_round_robin("T", 10_000, 0, b"hello");
         for (counter, queue) in [(1, "00001"), (9_999, "09999"), (10_000, "00000")] {
             let (header, _) = parsed(&mut template, counter, 0);
             assert_eq!(header["extFields"]["e"], queue);
@@ -514,7 +519,7 @@ mod tests {
     fn a_property_has_the_number_of_the_message() {
         let properties = format!("a\u{1}{NUMBER}\u{2}");
         let mut template =
-            RequestTemplate::send("T", 3, 7, b"hello").with_properties(&properties, b"hello");
+            BenchRequestTemplate::send("T", 3, 7, b"hello").with_properties(&properties, b"hello");
         for (counter, number) in [(7, "007"), (12_345, "345")] {
             let (header, _) = parsed(&mut template, counter, 0);
             let properties = header["extFields"]["i"].as_str().unwrap();
@@ -528,11 +533,11 @@ mod tests {
 
     #[test]
     fn a_pull_can_filter_and_wait() {
-        let by = PullOptions {
+        let by = BenchPullOptions {
             filter: Some("a = 7"),
             wait_ms: 5_000,
         };
-        let (header, _) = parsed(&mut RequestTemplate::pull("T", 1, 0, 32, &by), 0, 0);
+        let (header, _) = parsed(&mut BenchRequestTemplate::pull("T", 1, 0, 32, &by), 0, 0);
         let fields = &header["extFields"];
         assert_eq!(fields["expressionType"], "SQL92");
         assert_eq!(fields["subscription"], "a = 7");
@@ -543,7 +548,7 @@ mod tests {
     #[test]
     fn a_pull_frame_carries_its_offset() {
         let (header, body) = parsed(
-            &mut RequestTemplate::pull("T", 1, 0, 32, &PullOptions::default()),
+            &mut BenchRequestTemplate::pull("T", 1, 0, 32, &BenchPullOptions::default()),
             0,
             98765,
         );
@@ -566,8 +571,11 @@ mod tests {
         );
         let body = [0, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 4];
         let (bytes, _) = frame(header, &body);
-        assert_eq!(ResponseView::take(&bytes[..bytes.len() - 1]).unwrap(), None);
-        let (response, used) = ResponseView::take(&bytes).unwrap().unwrap();
+        assert_eq!(
+            BenchResponseView::take(&bytes[..bytes.len() - 1]).unwrap(),
+            None
+        );
+        let (response, used) = BenchResponseView::take(&bytes).unwrap().unwrap();
         assert_eq!((response.code, response.slot, used), (0, 5, bytes.len()));
         assert_eq!(response.field("nextBeginOffset"), Some(42));
         assert_eq!(response.records(), 2);
@@ -587,7 +595,7 @@ mod tests {
             body.extend_from_slice(&record);
         }
         let (bytes, _) = frame(header, &body);
-        let (response, _) = ResponseView::take(&bytes).unwrap().unwrap();
+        let (response, _) = BenchResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert_eq!(acknowledge(&response, "T", "G", &mut out), 3);
         let last = String::from_utf8_lossy(&out);
@@ -596,7 +604,7 @@ mod tests {
 
     #[test]
     fn a_lying_answer_is_an_error() {
-        assert!(ResponseView::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
-        assert!(ResponseView::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
+        assert!(BenchResponseView::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
+        assert!(BenchResponseView::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
     }
 }

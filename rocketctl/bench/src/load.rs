@@ -22,7 +22,9 @@ use rustix::time::{
 use serde::Serialize;
 
 pub use crate::frames::NUMBER;
-use crate::frames::{PullOptions, RequestTemplate, ResponseView, acknowledge, end_transaction};
+use crate::frames::{
+    BenchPullOptions, BenchRequestTemplate, BenchResponseView, acknowledge, end_transaction,
+};
 use crate::process;
 use crate::socket::{self, NonBlockingSocket};
 
@@ -44,7 +46,7 @@ const MAX_LATENESS: f64 = 0.5;
 const CLIENT_CORE_LIMIT: f64 = 0.95;
 
 #[derive(Clone, Debug)]
-pub enum WorkloadKind {
+pub enum BenchWorkloadKind {
     Send {
         body_size: usize,
     },
@@ -64,8 +66,8 @@ pub enum WorkloadKind {
 }
 
 #[derive(Clone, Debug)]
-pub struct Workload {
-    pub kind: WorkloadKind,
+pub struct BenchWorkload {
+    pub kind: BenchWorkloadKind,
     pub broker: SocketAddr,
     /// Clients send or pop with gRPC, at this address. They acknowledge popped messages together.
     pub grpc: Option<SocketAddr>,
@@ -97,11 +99,11 @@ pub struct Workload {
 /// Number of different signed requests of each slot.
 const SIGNED: u64 = 32;
 
-impl Workload {
+impl BenchWorkload {
     /// A closed loop of sends, as used by the comparison.
     pub fn sends(broker: SocketAddr, connections: usize, window: usize) -> Self {
-        Workload {
-            kind: WorkloadKind::Send { body_size: 1024 },
+        BenchWorkload {
+            kind: BenchWorkloadKind::Send { body_size: 1024 },
             broker,
             grpc: None,
             connections,
@@ -124,9 +126,9 @@ impl Workload {
 
 /// Whether the broker answers a send with success.
 pub fn accepts_sends(broker: SocketAddr) -> bool {
-    run(&Workload {
+    run(&BenchWorkload {
         duration: Duration::from_millis(100),
-        ..Workload::sends(broker, 1, 1)
+        ..BenchWorkload::sends(broker, 1, 1)
     })
     .is_ok_and(|report| report.messages > 0 && report.failures == 0)
 }
@@ -141,15 +143,15 @@ pub fn waiting_pulls(
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(broker)?;
     let mut requests = Vec::new();
-    let waiting = PullOptions {
+    let waiting = BenchPullOptions {
         filter: None,
         wait_ms: wait.as_millis() as u64,
     };
     for queue in 0..queues {
-        RequestTemplate::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
+        BenchRequestTemplate::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
     }
     // This one is answered at once, and a connection's requests are served in their order.
-    RequestTemplate::pull(topic, 0, queues, 32, &PullOptions::default()).write(
+    BenchRequestTemplate::pull(topic, 0, queues, 32, &BenchPullOptions::default()).write(
         0,
         0,
         0,
@@ -162,7 +164,7 @@ pub fn waiting_pulls(
         let got = stream.read(&mut some)?;
         ensure!(got > 0, "the broker closed the connection");
         responses.extend_from_slice(&some[..got]);
-        if let Some((response, _)) = ResponseView::take(&responses)? {
+        if let Some((response, _)) = BenchResponseView::take(&responses)? {
             ensure!(
                 response.slot == queues,
                 "a pull did not wait: {}",
@@ -185,7 +187,7 @@ pub(crate) fn cpu_of(pids: &[u32]) -> Result<Option<f64>> {
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct LoadReport {
+pub struct BenchLoadReport {
     pub connections: usize,
     pub window: usize,
     pub seconds: f64,
@@ -206,22 +208,22 @@ pub struct LoadReport {
     pub first_failure: Option<String>,
 }
 
-struct RequestSlot {
-    template: RequestSource,
+struct BenchRequestSlot {
+    template: BenchRequestSource,
     due: Instant,
     /// Popped messages, and how many of their acknowledgements are not answered yet.
     popped: (u64, u64),
 }
 
 /// The requests of a slot.
-enum RequestSource {
+enum BenchRequestSource {
     /// One after the other is made of this frame.
-    Made(RequestTemplate),
+    Made(BenchRequestTemplate),
     /// These are sent in turns.
     Signed(Vec<Vec<u8>>),
 }
 
-impl RequestSource {
+impl BenchRequestSource {
     fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
         match self {
             Self::Made(template) => template.write(counter, offset, now_ms, out),
@@ -230,9 +232,9 @@ impl RequestSource {
     }
 }
 
-struct LoadConnection {
+struct LoadGeneratorConnection {
     socket: NonBlockingSocket,
-    slots: Vec<RequestSlot>,
+    slots: Vec<BenchRequestSlot>,
     idle: Vec<u32>,
     input: Vec<u8>,
     filled: usize,
@@ -243,7 +245,7 @@ struct LoadConnection {
     offset: u64,
 }
 
-pub(crate) struct LoadStats {
+pub(crate) struct LoadGeneratorStats {
     messages: u64,
     failures: u64,
     latency: Histogram<u64>,
@@ -251,7 +253,7 @@ pub(crate) struct LoadStats {
     first_failure: Option<String>,
 }
 
-impl LoadStats {
+impl LoadGeneratorStats {
     /// Notes the end of a request: the number of messages, or why there are none.
     pub(crate) fn add(&mut self, done: Result<u64, String>, micros: u64) {
         match done {
@@ -267,7 +269,7 @@ impl LoadStats {
     }
 
     pub(crate) fn new() -> Result<Self> {
-        Ok(LoadStats {
+        Ok(LoadGeneratorStats {
             messages: 0,
             failures: 0,
             latency: Histogram::new_with_bounds(1, 120_000_000, 3)?,
@@ -277,7 +279,7 @@ impl LoadStats {
     }
 }
 
-pub fn run(load: &Workload) -> Result<LoadReport> {
+pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     if let Some(at) = load.grpc {
         return grpc::run(load, at);
     }
@@ -285,9 +287,9 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
     let body = vec![
         b'x';
         match load.kind {
-            WorkloadKind::Send { body_size } | WorkloadKind::Transactions { body_size } =>
-                body_size,
-            WorkloadKind::Pull { .. } | WorkloadKind::Pop { .. } => 0,
+            BenchWorkloadKind::Send { body_size }
+            | BenchWorkloadKind::Transactions { body_size } => body_size,
+            BenchWorkloadKind::Pull { .. } | BenchWorkloadKind::Pop { .. } => 0,
         }
     ];
     let tls = load.tls.then(socket::encrypted).transpose()?;
@@ -304,24 +306,29 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
         let slots = (0..load.window as u32)
             .map(|slot| {
                 let template = match load.kind {
-                    WorkloadKind::Send { .. } if load.around => {
-                        RequestTemplate::send_round_robin(&load.topic, load.queues, slot, &body)
+                    BenchWorkloadKind::Send { .. } if load.around => {
+                        BenchRequestTemplate::send_round_robin(
+                            &load.topic,
+                            load.queues,
+                            slot,
+                            &body,
+                        )
                     }
-                    WorkloadKind::Send { .. } => {
-                        RequestTemplate::send(&load.topic, queue, slot, &body)
+                    BenchWorkloadKind::Send { .. } => {
+                        BenchRequestTemplate::send(&load.topic, queue, slot, &body)
                     }
-                    WorkloadKind::Pull { count } => {
-                        let by = PullOptions {
+                    BenchWorkloadKind::Pull { count } => {
+                        let by = BenchPullOptions {
                             filter: load.filter.as_deref(),
                             wait_ms: 0,
                         };
-                        RequestTemplate::pull(&load.topic, queue, slot, count, &by)
+                        BenchRequestTemplate::pull(&load.topic, queue, slot, count, &by)
                     }
-                    WorkloadKind::Transactions { .. } => {
-                        RequestTemplate::half_message(&load.topic, queue, slot, &body)
+                    BenchWorkloadKind::Transactions { .. } => {
+                        BenchRequestTemplate::half_message(&load.topic, queue, slot, &body)
                     }
-                    WorkloadKind::Pop { count, .. } => {
-                        RequestTemplate::pop(&load.topic, &load.group, slot, count)
+                    BenchWorkloadKind::Pop { count, .. } => {
+                        BenchRequestTemplate::pop(&load.topic, &load.group, slot, count)
                     }
                 };
                 let template = match &load.properties[..] {
@@ -329,17 +336,19 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
                     more => template.with_properties(more, &body),
                 };
                 let template = match &load.signed_by {
-                    Some(user) => RequestSource::Signed(template.signed(user, SIGNED, unix_ms())),
-                    None => RequestSource::Made(template),
+                    Some(user) => {
+                        BenchRequestSource::Signed(template.signed(user, SIGNED, unix_ms()))
+                    }
+                    None => BenchRequestSource::Made(template),
                 };
-                RequestSlot {
+                BenchRequestSlot {
                     template,
                     due: Instant::now(),
                     popped: (0, 0),
                 }
             })
             .collect();
-        links.push(LoadConnection {
+        links.push(LoadGeneratorConnection {
             socket,
             slots,
             idle: (0..load.window as u32).rev().collect(),
@@ -364,7 +373,7 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
         next_due: began,
         turn: 0,
     };
-    let mut tally = LoadStats::new()?;
+    let mut tally = LoadGeneratorStats::new()?;
     let mut measured: Option<(Instant, f64, Option<f64>)> = None;
     let own = std::process::id();
     let mut events = Vec::with_capacity(load.connections);
@@ -379,7 +388,7 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
         let now = Instant::now();
         if measured.is_none() && now >= measure_from {
             measured = Some((now, process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?));
-            tally = LoadStats::new()?;
+            tally = LoadGeneratorStats::new()?;
         }
         if finished.is_none() && now >= stop_at {
             let Some((from, own_cpu, broker_cpu)) = measured else {
@@ -392,7 +401,7 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
                 now - from,
                 process::cpu_seconds(own)? - own_cpu,
                 broker,
-                std::mem::replace(&mut tally, LoadStats::new()?),
+                std::mem::replace(&mut tally, LoadGeneratorStats::new()?),
             ));
         }
         if finished.is_some() && (generator.in_flight() == 0 || now > stop_at + DRAIN) {
@@ -437,19 +446,19 @@ pub fn run(load: &Workload) -> Result<LoadReport> {
 
 /// The results of a measurement.
 pub(crate) fn report(
-    load: &Workload,
+    load: &BenchWorkload,
     elapsed: Duration,
     client_cpu: f64,
     broker_cpu: Option<f64>,
-    tally: &LoadStats,
-) -> LoadReport {
+    tally: &LoadGeneratorStats,
+) -> BenchLoadReport {
     let seconds = elapsed.as_secs_f64();
     let ms = |q: f64| tally.latency.value_at_quantile(q) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
     let lateness = load
         .rate
         .map(|_| tally.lateness.value_at_quantile(0.99) as f64 / 1000.0);
-    LoadReport {
+    BenchLoadReport {
         connections: load.connections,
         window: load.window,
         seconds,
@@ -499,9 +508,9 @@ fn timespec(time: Duration) -> Timespec {
 }
 
 struct LoadGenerator<'a> {
-    load: &'a Workload,
+    load: &'a BenchWorkload,
     poll: OwnedFd,
-    links: Vec<LoadConnection>,
+    links: Vec<LoadGeneratorConnection>,
     counter: u64,
     next_due: Instant,
     /// The connection that sends next in an open loop.
@@ -532,7 +541,7 @@ impl LoadGenerator<'_> {
 
     /// Open loop: sends all requests that are due while there are free slots, on the connections in
     /// turns.
-    fn send_due(&mut self, now: Instant, tally: &mut LoadStats) -> Result<()> {
+    fn send_due(&mut self, now: Instant, tally: &mut LoadGeneratorStats) -> Result<()> {
         let Some(rate) = self.load.rate else {
             return Ok(());
         };
@@ -560,16 +569,16 @@ impl LoadGenerator<'_> {
         Ok(())
     }
 
-    fn serve(&mut self, n: usize, tally: &mut LoadStats, go_on: bool) -> Result<()> {
+    fn serve(&mut self, n: usize, tally: &mut LoadGeneratorStats, go_on: bool) -> Result<()> {
         let link = &mut self.links[n];
         link.socket.read(&mut link.input, &mut link.filled)?;
         let (now, mut at) = (Instant::now(), 0);
-        while let Some((response, used)) = ResponseView::take(&link.input[at..link.filled])? {
+        while let Some((response, used)) = BenchResponseView::take(&link.input[at..link.filled])? {
             at += used;
             let Some(slot) = link.slots.get_mut(response.slot as usize) else {
                 bail!("an answer for slot {}", response.slot)
             };
-            if let WorkloadKind::Pop {
+            if let BenchWorkloadKind::Pop {
                 acknowledge: true, ..
             } = self.load.kind
                 && response.code == 0
@@ -590,7 +599,7 @@ impl LoadGenerator<'_> {
                     continue;
                 }
             }
-            if matches!(self.load.kind, WorkloadKind::Transactions { .. })
+            if matches!(self.load.kind, BenchWorkloadKind::Transactions { .. })
                 && response.code == 0
                 && end_transaction(&response, &mut link.output)
             {
@@ -599,10 +608,10 @@ impl LoadGenerator<'_> {
             let micros = now.saturating_duration_since(slot.due).as_micros() as u64;
             link.idle.push(response.slot);
             let messages = match self.load.kind {
-                WorkloadKind::Send { .. } | WorkloadKind::Transactions { .. } => {
+                BenchWorkloadKind::Send { .. } | BenchWorkloadKind::Transactions { .. } => {
                     u64::from(response.code == 0)
                 }
-                WorkloadKind::Pull { .. } => {
+                BenchWorkloadKind::Pull { .. } => {
                     let (from, next) = (link.offset, response.field("nextBeginOffset"));
                     // At the end of the queue, pulls start again at its beginning.
                     link.offset = match (response.code, next, response.field("maxOffset")) {
@@ -617,7 +626,7 @@ impl LoadGenerator<'_> {
                         _ => 0,
                     }
                 }
-                WorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
+                BenchWorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
                     (0, true) => slot.popped.0,
                     (0, false) => response.records(),
                     _ => 0,
@@ -626,7 +635,7 @@ impl LoadGenerator<'_> {
             tally.messages += messages;
             if messages == 0
                 && !(response.code == QUEUE_END
-                    && matches!(self.load.kind, WorkloadKind::Pull { .. }))
+                    && matches!(self.load.kind, BenchWorkloadKind::Pull { .. }))
             {
                 tally.failures += 1;
                 tally.first_failure.get_or_insert_with(|| response.remark());
@@ -711,9 +720,9 @@ mod tests {
         at
     }
 
-    fn load(rate: Option<f64>) -> Workload {
-        Workload {
-            kind: WorkloadKind::Send { body_size: 100 },
+    fn load(rate: Option<f64>) -> BenchWorkload {
+        BenchWorkload {
+            kind: BenchWorkloadKind::Send { body_size: 100 },
             broker: echo_broker(),
             connections: 2,
             window: 4,
@@ -722,7 +731,7 @@ mod tests {
             warmup: Duration::from_millis(20),
             duration: Duration::from_millis(200),
             broker_pids: vec![std::process::id()],
-            ..Workload::sends(([127, 0, 0, 1], 0).into(), 2, 4)
+            ..BenchWorkload::sends(([127, 0, 0, 1], 0).into(), 2, 4)
         }
     }
 

@@ -9,7 +9,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::{AdminClient, AdminError, BrokerRuntimeInfo, ConsumeProgress, MissingBrokers, masters};
+use admin::{
+    AdminClient, AdminError, BrokerRuntimeInfo, ConsumeProgress, UnresponsiveBrokers, masters,
+};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use protocol::body::*;
@@ -51,7 +53,7 @@ fn cluster_wide_ttl(brokers: usize, questions_each: usize) -> Duration {
 
 /// The last response to a request.
 #[derive(Debug)]
-pub(crate) struct Cached<T> {
+pub(crate) struct CachedAdminResponse<T> {
     /// `None` if the server has not answered.
     pub(crate) value: Option<Arc<T>>,
     pub(crate) at_ms: i64,
@@ -65,9 +67,9 @@ pub(crate) struct Cached<T> {
 
 /// Looks for missing responses among those of the brokers with these names.
 pub(crate) fn missing_brokers<'a, T: 'a>(
-    known: impl Iterator<Item = (&'a String, &'a Cached<T>)>,
-) -> MissingBrokers {
-    let mut missing = MissingBrokers::default();
+    known: impl Iterator<Item = (&'a String, &'a CachedAdminResponse<T>)>,
+) -> UnresponsiveBrokers {
+    let mut missing = UnresponsiveBrokers::default();
     for (broker, known) in known.filter(|(_, known)| known.value.is_none()) {
         missing.add(broker, known.refused);
     }
@@ -75,14 +77,14 @@ pub(crate) fn missing_brokers<'a, T: 'a>(
 }
 
 /// Why a request has no response.
-struct FetchError {
+struct AdminFetchError {
     why: String,
-    /// See [`Cached::refused`].
+    /// See [`CachedAdminResponse::refused`].
     refused: bool,
 }
 
 /// Cloned by hand, because `T` need not be `Clone`.
-impl<T> Clone for Cached<T> {
+impl<T> Clone for CachedAdminResponse<T> {
     fn clone(&self) -> Self {
         Self {
             value: self.value.clone(),
@@ -94,7 +96,7 @@ impl<T> Clone for Cached<T> {
     }
 }
 
-impl<T> Default for Cached<T> {
+impl<T> Default for CachedAdminResponse<T> {
     fn default() -> Self {
         Self {
             value: None,
@@ -106,8 +108,8 @@ impl<T> Default for Cached<T> {
     }
 }
 
-struct CacheEntry<T> {
-    known: Cached<T>,
+struct AdminResponseCacheEntry<T> {
+    known: CachedAdminResponse<T>,
     asked: Option<Instant>,
     used: Instant,
     /// Closed when the request that is on its way has its response.
@@ -115,10 +117,10 @@ struct CacheEntry<T> {
 }
 
 /// Server and subject of a request.
-type CacheKey = (String, String);
+type AdminResponseCacheKey = (String, String);
 
 /// Responses to one kind of request.
-struct TtlCache<T>(Arc<Mutex<HashMap<CacheKey, CacheEntry<T>>>>);
+struct TtlCache<T>(Arc<Mutex<HashMap<AdminResponseCacheKey, AdminResponseCacheEntry<T>>>>);
 
 impl<T> Default for TtlCache<T> {
     fn default() -> Self {
@@ -138,12 +140,12 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
 
     async fn get<F>(
         &self,
-        cache: &CacheReader,
+        cache: &CachedAdminClient,
         address: &str,
         subject: &str,
         fresh: Duration,
         ask: impl FnOnce(AdminClient) -> F,
-    ) -> Cached<T>
+    ) -> CachedAdminResponse<T>
     where
         F: Future<Output = Result<T, AdminError>> + Send + 'static,
     {
@@ -154,12 +156,14 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
             if !entries.contains_key(&key) {
                 entries.retain(|_, entry| now - entry.used < EVICT_AFTER);
             }
-            let entry = entries.entry(key.clone()).or_insert_with(|| CacheEntry {
-                known: Cached::default(),
-                asked: None,
-                used: now,
-                running: None,
-            });
+            let entry = entries
+                .entry(key.clone())
+                .or_insert_with(|| AdminResponseCacheEntry {
+                    known: CachedAdminResponse::default(),
+                    asked: None,
+                    used: now,
+                    running: None,
+                });
             entry.used = now;
             if entry.running.is_none() && entry.asked.is_none_or(|asked| now - asked >= fresh) {
                 let (done, running) = watch::channel(());
@@ -185,25 +189,25 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         }
         let entries = self.0.lock();
         let Some(entry) = entries.get(&key) else {
-            return Cached::default();
+            return CachedAdminResponse::default();
         };
         let age = now_ms().saturating_sub(entry.known.at_ms);
         if entry.running.is_some()
             && u128::try_from(age).unwrap_or(0) > (fresh + STALE_AFTER).as_millis()
         {
             // The server may be gone since.
-            return Cached {
+            return CachedAdminResponse {
                 failure: entry.known.failure.clone(),
                 refused: entry.known.refused,
-                ..Cached::default()
+                ..CachedAdminResponse::default()
             };
         }
         entry.known.clone()
     }
 }
 
-impl<T> Cached<T> {
-    fn update(&mut self, response: Result<T, FetchError>) {
+impl<T> CachedAdminResponse<T> {
+    fn update(&mut self, response: Result<T, AdminFetchError>) {
         match response {
             Ok(value) => {
                 let last = self.value.take().map(|value| (self.at_ms, value));
@@ -230,7 +234,7 @@ pub(crate) fn now_ms() -> i64 {
 }
 
 /// The connections, and their limits.
-struct ThrottledAdmin {
+struct ThrottledAdminClient {
     admin: AdminClient,
     all: Semaphore,
     each: Mutex<HashMap<String, Arc<Semaphore>>>,
@@ -238,13 +242,13 @@ struct ThrottledAdmin {
     silent: Mutex<HashMap<String, (Instant, String)>>,
 }
 
-impl ThrottledAdmin {
+impl ThrottledAdminClient {
     async fn request<T>(
         &self,
         address: &str,
         question: impl Future<Output = Result<T, AdminError>>,
-    ) -> Result<T, FetchError> {
-        let silent = |why: String| FetchError {
+    ) -> Result<T, AdminFetchError> {
+        let silent = |why: String| AdminFetchError {
             why,
             refused: false,
         };
@@ -277,7 +281,7 @@ impl ThrottledAdmin {
                     let entry = (Instant::now(), why.clone());
                     self.silent.lock().insert(address.to_owned(), entry);
                 }
-                Err(FetchError {
+                Err(AdminFetchError {
                     why,
                     refused: error.code().is_some(),
                 })
@@ -288,7 +292,7 @@ impl ThrottledAdmin {
 
 /// What a broker says of itself.
 #[derive(Debug, Default)]
-pub(crate) struct BrokerReport {
+pub(crate) struct BrokerStatusReport {
     pub(crate) runtime: BrokerRuntimeInfo,
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) election: Option<DLedgerStatus>,
@@ -332,11 +336,11 @@ impl RecentBrokerGroups {
 }
 
 /// All responses of one cluster.
-pub(crate) struct ClusterCache {
-    servers: Arc<ThrottledAdmin>,
+pub(crate) struct ConsoleClusterCache {
+    servers: Arc<ThrottledAdminClient>,
     table: TtlCache<ClusterInfo>,
     listed: Mutex<RecentBrokerGroups>,
-    reports: TtlCache<BrokerReport>,
+    reports: TtlCache<BrokerStatusReport>,
     topics: TtlCache<BTreeSet<String>>,
     routes: TtlCache<Option<TopicRouteData>>,
     topic_configs: TtlCache<Option<TopicConfig>>,
@@ -355,16 +359,16 @@ pub(crate) struct ClusterCache {
 }
 
 /// One page's view of the responses, with its time limit.
-pub(crate) struct CacheReader {
-    servers: Arc<ThrottledAdmin>,
-    cluster: Arc<ClusterCache>,
+pub(crate) struct CachedAdminClient {
+    servers: Arc<ThrottledAdminClient>,
+    cluster: Arc<ConsoleClusterCache>,
     until: tokio::time::Instant,
 }
 
-impl ClusterCache {
+impl ConsoleClusterCache {
     pub(crate) fn new(admin: AdminClient) -> Self {
         Self {
-            servers: Arc::new(ThrottledAdmin {
+            servers: Arc::new(ThrottledAdminClient {
                 admin,
                 all: Semaphore::new(MAX_REQUESTS),
                 each: Mutex::default(),
@@ -391,8 +395,8 @@ impl ClusterCache {
         }
     }
 
-    pub(crate) fn reader(self: &Arc<Self>) -> CacheReader {
-        CacheReader {
+    pub(crate) fn reader(self: &Arc<Self>) -> CachedAdminClient {
+        CachedAdminClient {
             servers: self.servers.clone(),
             cluster: self.clone(),
             until: tokio::time::Instant::now() + PAGE_WAIT,
@@ -428,8 +432,8 @@ pub(crate) const SEARCHES: &str = "CONSOLE_SEARCHES";
 /// The key of what name servers answer. [`AdminClient`] chooses one that answers.
 const NAME_SERVERS: &str = "";
 
-impl CacheReader {
-    pub(crate) async fn cluster_info(&self) -> Cached<ClusterInfo> {
+impl CachedAdminClient {
+    pub(crate) async fn cluster_info(&self) -> CachedAdminResponse<ClusterInfo> {
         let cluster = Arc::clone(&self.cluster);
         let ask = |admin: AdminClient| async move {
             let mut info = admin.cluster_info().await?;
@@ -455,7 +459,11 @@ impl CacheReader {
     }
 
     /// The state of one of so many brokers.
-    pub(crate) async fn report(&self, address: &str, brokers: usize) -> Cached<BrokerReport> {
+    pub(crate) async fn report(
+        &self,
+        address: &str,
+        brokers: usize,
+    ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
         let ask = |admin: AdminClient| async move {
             let (runtime, replication, election) = futures::join!(
@@ -464,7 +472,7 @@ impl CacheReader {
                 admin.dledger_status(&broker),
             );
             // Older brokers do not know the last two requests, and others have no elections.
-            Ok(BrokerReport {
+            Ok(BrokerStatusReport {
                 runtime: runtime?,
                 replication: replication.ok(),
                 election: election.ok(),
@@ -476,7 +484,7 @@ impl CacheReader {
             .await
     }
 
-    pub(crate) async fn topics(&self) -> Cached<BTreeSet<String>> {
+    pub(crate) async fn topics(&self) -> CachedAdminResponse<BTreeSet<String>> {
         let ask = |admin: AdminClient| async move { Ok(admin.topic_list().await?.topic_list) };
         self.cluster
             .topics
@@ -484,7 +492,7 @@ impl CacheReader {
             .await
     }
 
-    pub(crate) async fn route(&self, topic: &str) -> Cached<Option<TopicRouteData>> {
+    pub(crate) async fn route(&self, topic: &str) -> CachedAdminResponse<Option<TopicRouteData>> {
         let name = topic.to_owned();
         let ask = |admin: AdminClient| async move { admin.topic_route(&name).await };
         let last = self.cluster.routes.last(NAME_SERVERS, topic);
@@ -508,7 +516,7 @@ impl CacheReader {
         &self,
         address: &str,
         topic: &str,
-    ) -> Cached<Option<TopicConfig>> {
+    ) -> CachedAdminResponse<Option<TopicConfig>> {
         let (broker, name) = (address.to_owned(), topic.to_owned());
         let ask = |admin: AdminClient| async move { admin.topic_config(&broker, &name).await };
         self.cluster
@@ -522,7 +530,7 @@ impl CacheReader {
         address: &str,
         topic: &str,
         fresh: Duration,
-    ) -> Cached<TopicStatsTable> {
+    ) -> CachedAdminResponse<TopicStatsTable> {
         let (broker, name) = (address.to_owned(), topic.to_owned());
         let ask = |admin: AdminClient| async move { admin.topic_stats(&broker, &name).await };
         self.cluster
@@ -552,7 +560,7 @@ impl CacheReader {
     }
 
     /// The names of all groups, and the brokers that have not answered.
-    pub(crate) async fn groups(&self) -> Result<(BTreeSet<String>, MissingBrokers), String> {
+    pub(crate) async fn groups(&self) -> Result<(BTreeSet<String>, UnresponsiveBrokers), String> {
         let masters = self.masters().await?;
         let asked = masters.iter().map(|(_, address)| {
             let broker = address.clone();
@@ -584,7 +592,7 @@ impl CacheReader {
         &self,
         address: &str,
         group: &str,
-    ) -> Cached<Option<SubscriptionGroupConfig>> {
+    ) -> CachedAdminResponse<Option<SubscriptionGroupConfig>> {
         let (broker, name) = (address.to_owned(), group.to_owned());
         let ask =
             |admin: AdminClient| async move { admin.subscription_group(&broker, &name).await };
@@ -599,7 +607,7 @@ impl CacheReader {
         address: &str,
         group: &str,
         fresh: Duration,
-    ) -> Cached<ConsumeProgress> {
+    ) -> CachedAdminResponse<ConsumeProgress> {
         let (broker, name) = (address.to_owned(), group.to_owned());
         let ask = |admin: AdminClient| async move { admin.consume_progress(&broker, &name).await };
         self.cluster
@@ -614,7 +622,7 @@ impl CacheReader {
         address: &str,
         group: &str,
         fresh: Duration,
-    ) -> Cached<Option<ConsumerConnection>> {
+    ) -> CachedAdminResponse<Option<ConsumerConnection>> {
         let (broker, name) = (address.to_owned(), group.to_owned());
         let ask =
             |admin: AdminClient| async move { admin.consumer_connection(&broker, &name).await };
@@ -630,7 +638,7 @@ impl CacheReader {
         address: &str,
         group: &str,
         client: &str,
-    ) -> Cached<ConsumerRunningInfo> {
+    ) -> CachedAdminResponse<ConsumerRunningInfo> {
         let (broker, name, id) = (address.to_owned(), group.to_owned(), client.to_owned());
         let ask = |admin: AdminClient| async move {
             let told = admin.consumer_running_info(&broker, &name, &id, false);
@@ -656,7 +664,7 @@ impl CacheReader {
         &self,
         address: &str,
         brokers: usize,
-    ) -> Cached<ProducerTableInfo> {
+    ) -> CachedAdminResponse<ProducerTableInfo> {
         let broker = address.to_owned();
         let ask = |admin: AdminClient| async move { admin.producers(&broker).await };
         self.cluster
@@ -670,7 +678,7 @@ impl CacheReader {
         &self,
         address: &str,
         brokers: usize,
-    ) -> Cached<PendingMessageStats> {
+    ) -> CachedAdminResponse<PendingMessageStats> {
         let broker = address.to_owned();
         let ask = |admin: AdminClient| async move {
             let (timers, levels, config, transactions) = futures::join!(
@@ -697,7 +705,7 @@ impl CacheReader {
     }
 
     /// Searches that somebody has kept, by name.
-    pub(crate) async fn saved_searches(&self) -> Cached<BTreeMap<String, String>> {
+    pub(crate) async fn saved_searches(&self) -> CachedAdminResponse<BTreeMap<String, String>> {
         let ask = |admin: AdminClient| async move { admin.kv_list(SEARCHES).await };
         self.cluster
             .searches
@@ -710,7 +718,7 @@ impl CacheReader {
         &self,
         address: &str,
         queue: &MessageQueue,
-    ) -> Cached<Vec<String>> {
+    ) -> CachedAdminResponse<Vec<String>> {
         let (broker, sampled) = (address.to_owned(), queue.clone());
         let ask = |admin: AdminClient| async move { admin.newest_tags(&broker, &sampled).await };
         let subject = format!("{}\n{}", queue.topic, queue.queue_id);

@@ -29,7 +29,7 @@ impl ClusterListArgs {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct BrokerRow {
+struct ClusterListBrokerRow {
     cluster: String,
     broker_name: String,
     broker_id: i64,
@@ -64,7 +64,7 @@ pub(crate) fn print_list(name_servers: &str) -> Result<()> {
     })
 }
 
-async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
+async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
     let info = admin.cluster_info().await?;
     let mut brokers = Vec::new();
     for (cluster, names) in &info.cluster_addr_table {
@@ -76,7 +76,7 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
                 // If a broker does not answer, the table has only what the name server knows about
                 // it.
                 let stats = admin.broker_runtime_info(address).await.unwrap_or_default();
-                brokers.push(BrokerRow {
+                brokers.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
                     broker_name: data.broker_name.clone(),
                     broker_id: *id,
@@ -93,7 +93,7 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
     Ok(brokers)
 }
 
-fn table(brokers: &[BrokerRow]) -> TextTable {
+fn table(brokers: &[ClusterListBrokerRow]) -> TextTable {
     let mut table = TextTable::new([
         "#Cluster Name",
         "#Broker Name",

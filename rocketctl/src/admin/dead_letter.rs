@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use admin::{AdminClient, MessageExt, MessageSearch, SearchCriteria, SearchLimits};
+use admin::{AdminClient, MessageExt, MessageSearch, MessageSearchCriteria, SearchLimits};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{MessageQueue, TopicRouteData};
@@ -81,9 +81,9 @@ async fn newest(
     let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
     // The first dead letter creates the topic.
     let route = admin.topic_route(&topic).await?.unwrap_or_default();
-    let all = SearchCriteria {
+    let all = MessageSearchCriteria {
         to_ms: i64::MAX,
-        ..SearchCriteria::default()
+        ..MessageSearchCriteria::default()
     };
     let limits = SearchLimits {
         found: max,

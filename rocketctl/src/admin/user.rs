@@ -28,7 +28,7 @@ pub(crate) enum UserCommand {
 
 /// Which brokers get the change. Slaves copy it from their masters.
 #[derive(Args, Debug)]
-pub(crate) struct TargetBrokers {
+pub(crate) struct TargetBrokerArgs {
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
@@ -55,13 +55,13 @@ pub(crate) struct UserCreateArgs {
     #[arg(long = "consume", value_name = "TOPIC:GROUP", value_delimiter = ',')]
     consume: Vec<String>,
     #[command(flatten)]
-    target: TargetBrokers,
+    target: TargetBrokerArgs,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct UserListArgs {
     #[command(flatten)]
-    target: TargetBrokers,
+    target: TargetBrokerArgs,
     /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
@@ -72,7 +72,7 @@ pub(crate) struct UserDeleteArgs {
     /// User name, which clients use as access key
     user: String,
     #[command(flatten)]
-    target: TargetBrokers,
+    target: TargetBrokerArgs,
 }
 
 #[derive(Args, Debug)]
@@ -81,13 +81,13 @@ pub(crate) struct UserImportArgs {
     #[arg(long, value_name = "ADDR")]
     from: String,
     #[command(flatten)]
-    target: TargetBrokers,
+    target: TargetBrokerArgs,
 }
 
 /// The masters that get a change, or that are asked.
 async fn masters(
     global: &GlobalArgs,
-    target: &TargetBrokers,
+    target: &TargetBrokerArgs,
 ) -> Result<(AdminClient, Vec<String>)> {
     if let Some(address) = &target.broker {
         return Ok((broker_admin(address), vec![address.clone()]));

@@ -16,7 +16,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::IntoResponse;
 use axum::routing::{get, put};
-use backup::{BackupError, BackupRepository, BackupSource, NamedBackup};
+use backup::{BackupError, BackupRepository, BackupSourceStore, NamedBackup};
 use parking_lot::Mutex;
 use remoting::listen;
 use remoting::metrics::{MetricLabels, MetricsPage};
@@ -57,7 +57,7 @@ const MAX_NAMES: usize = 256;
 /// What a request asks for: `PUT /backups/NAME?id=…&keepSeconds=…`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct BackupRequest {
+struct NamedBackupParams {
     /// Who asks. The same request again gets the same backup.
     id: String,
     /// How long the backup is kept. Default: for ever.
@@ -67,7 +67,7 @@ struct BackupRequest {
 /// The response to such a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct BackupResponse {
+pub(crate) struct NamedBackupResponse {
     /// The backup, when it is made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<NamedBackup>,
@@ -76,7 +76,7 @@ pub(crate) struct BackupResponse {
     pub(crate) error: Option<String>,
 }
 
-impl BackupResponse {
+impl NamedBackupResponse {
     fn json(&self) -> impl IntoResponse + use<> {
         let text = serde_json::to_string(self).unwrap_or_default();
         ([(CONTENT_TYPE, "application/json")], text)
@@ -85,7 +85,7 @@ impl BackupResponse {
 
 /// What is known since the start of this process.
 #[derive(Debug, Default)]
-struct AgentStatus {
+struct BackupAgentStatus {
     every: Duration,
     /// Start of this process, in milliseconds since 1970.
     since: i64,
@@ -111,14 +111,14 @@ struct AgentStatus {
 /// A backup with a name that somebody asks for.
 #[derive(Debug)]
 struct RequestedBackup {
-    request: BackupRequest,
+    request: NamedBackupParams,
     at: Instant,
     done: Option<NamedBackup>,
     /// Another backup has the name, so this one gets none.
     taken: bool,
 }
 
-impl AgentStatus {
+impl BackupAgentStatus {
     /// Why there was no backup for too long. The alert rule RocketMQBackupsFail has the same limit.
     fn overdue(&self, now_ms: i64) -> Option<String> {
         let limit = i64::try_from((2 * self.every + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
@@ -144,15 +144,15 @@ impl AgentStatus {
 }
 
 #[derive(Debug, Default)]
-struct AgentState {
-    status: Mutex<AgentStatus>,
+struct BackupAgentState {
+    status: Mutex<BackupAgentStatus>,
     /// Requests for backups must be signed with this secret.
     secret: Option<SigningKey>,
     /// Somebody asks for a backup now.
     asked: Notify,
 }
 
-impl AgentState {
+impl BackupAgentState {
     /// Whether the sender of a request may ask for a backup.
     fn is_authorized(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let Some(secret) = &self.secret else {
@@ -166,7 +166,7 @@ impl AgentState {
             })
     }
 
-    fn request_backup(&self, name: &str, wish: BackupRequest) -> Option<BackupResponse> {
+    fn request_backup(&self, name: &str, wish: NamedBackupParams) -> Option<NamedBackupResponse> {
         let mut known = self.status.lock();
         let error = known.error.clone();
         if let Some(asked) = known.names.get(name)
@@ -179,7 +179,7 @@ impl AgentState {
                 )
             };
             let error = asked.taken.then(taken).or(error);
-            return Some(BackupResponse { backup, error });
+            return Some(NamedBackupResponse { backup, error });
         }
         if known.names.len() >= MAX_NAMES {
             known.names.retain(|_, asked| asked.done.is_none());
@@ -195,11 +195,11 @@ impl AgentState {
         };
         known.names.insert(name.to_owned(), asked);
         self.asked.notify_one();
-        Some(BackupResponse::default())
+        Some(NamedBackupResponse::default())
     }
 
     /// The names that wait for a backup, each with the time until it may begin.
-    fn pending_requests(&self) -> Vec<(String, BackupRequest, Duration)> {
+    fn pending_requests(&self) -> Vec<(String, NamedBackupParams, Duration)> {
         let known = self.status.lock();
         known
             .names
@@ -252,7 +252,7 @@ impl AgentState {
 
 /// The metrics of a sidecar that has just started.
 pub(super) fn metrics() -> String {
-    AgentState::default().metrics()
+    BackupAgentState::default().metrics()
 }
 
 /// Makes backups until the process gets a signal to stop.
@@ -264,9 +264,9 @@ pub(super) async fn run(
     // The first process of a container ignores signals that it does not handle.
     let mut stop = signal(SignalKind::terminate()).context("no signals")?;
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
-    let shared = Arc::new(AgentState {
+    let shared = Arc::new(BackupAgentState {
         secret: secret.map(|text| SigningKey::new(&text)),
-        ..AgentState::default()
+        ..BackupAgentState::default()
     });
     {
         let mut known = shared.status.lock();
@@ -277,7 +277,7 @@ pub(super) async fn run(
         serve(address, shared.clone())?;
     }
     let mut agent = BackupAgent {
-        source: BackupSource::new(args.store.clone(), args.commit_log.clone()),
+        source: BackupSourceStore::new(args.store.clone(), args.commit_log.clone()),
         to,
         keep: args.keep,
         pruned: None,
@@ -324,11 +324,11 @@ pub(super) async fn run(
 }
 
 struct BackupAgent {
-    source: BackupSource,
+    source: BackupSourceStore,
     to: BackupRepository,
     keep: Option<Duration>,
     pruned: Option<Instant>,
-    shared: Arc<AgentState>,
+    shared: Arc<BackupAgentState>,
 }
 
 impl BackupAgent {
@@ -403,15 +403,15 @@ impl BackupAgent {
     }
 }
 
-fn serve(address: SocketAddr, shared: Arc<AgentState>) -> Result<()> {
+fn serve(address: SocketAddr, shared: Arc<BackupAgentState>) -> Result<()> {
     let (listener, _) =
         listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let listener = TcpListener::from_std(listener)?;
-    let metrics = async |State(shared): State<Arc<AgentState>>| {
+    let metrics = async |State(shared): State<Arc<BackupAgentState>>| {
         let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
         ([(CONTENT_TYPE, kind)], shared.metrics())
     };
-    let ask = async |State(shared): State<Arc<AgentState>>,
+    let ask = async |State(shared): State<Arc<BackupAgentState>>,
                      uri: Uri,
                      headers: HeaderMap,
                      Path(name): Path<String>,
@@ -424,9 +424,9 @@ fn serve(address: SocketAddr, shared: Arc<AgentState>) -> Result<()> {
             None => StatusCode::TOO_MANY_REQUESTS.into_response(),
         }
     };
-    let state = async |State(shared): State<Arc<AgentState>>| {
+    let state = async |State(shared): State<Arc<BackupAgentState>>| {
         let error = shared.status.lock().overdue(now_ms());
-        BackupResponse {
+        NamedBackupResponse {
             backup: None,
             error,
         }
@@ -451,11 +451,11 @@ mod tests {
 
     #[test]
     fn a_failed_attempt_is_reported_when_the_last_backup_is_old() {
-        let mut known = AgentStatus {
+        let mut known = BackupAgentStatus {
             every: Duration::from_secs(30),
             since: 1_000_000,
             error: Some("no bucket".to_owned()),
-            ..AgentStatus::default()
+            ..BackupAgentStatus::default()
         };
         assert_eq!(known.overdue(1_660_000), None);
         assert_eq!(known.overdue(1_660_001).unwrap(), "no bucket");
@@ -465,9 +465,9 @@ mod tests {
 
     #[test]
     fn a_store_that_stays_behind_its_backup_is_reported() {
-        let mut state = AgentStatus {
+        let mut state = BackupAgentStatus {
             url: "s3://b/pod".to_owned(),
-            ..AgentStatus::default()
+            ..BackupAgentStatus::default()
         };
         state.record_success(0, Some(0));
         state.record_success(700_000, Some(0));
@@ -483,11 +483,11 @@ mod tests {
             let signature = SigningKey::new(by).sign(text).parse().unwrap();
             HeaderMap::from_iter([(AUTHORIZATION, signature)])
         };
-        let open = AgentState::default();
+        let open = BackupAgentState::default();
         assert!(open.is_authorized(&uri, &HeaderMap::new()));
-        let guarded = AgentState {
+        let guarded = BackupAgentState {
             secret: Some(SigningKey::new("x")),
-            ..AgentState::default()
+            ..BackupAgentState::default()
         };
         assert!(guarded.is_authorized(&uri, &signed("/backups/a?id=1", "x")));
         for wrong in [
@@ -501,15 +501,15 @@ mod tests {
 
     #[test]
     fn a_name_is_asked_for_once_by_each_id() {
-        let shared = AgentState::default();
-        let wish = |id: &str| BackupRequest {
+        let shared = BackupAgentState::default();
+        let wish = |id: &str| NamedBackupParams {
             id: id.to_owned(),
             keep_seconds: None,
         };
         for _ in 0..2 {
             assert_eq!(
                 shared.request_backup("a", wish("1")),
-                Some(BackupResponse::default())
+                Some(NamedBackupResponse::default())
             );
             let open = shared.pending_requests();
             assert_eq!(

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::{BackupRepository, BackupSource, BackupSummary, NamedBackup, RestorePoint};
+use backup::{BackupRepository, BackupSourceStore, BackupSummary, NamedBackup, RestorePoint};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use operator_core::names;
@@ -234,7 +234,7 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
         ensure_name_unused(name, &other, &args.to, now_ms())?;
     }
     let to = to.with_progress(draw_progress);
-    let mut source = BackupSource::new(args.store.clone(), args.commit_log.clone());
+    let mut source = BackupSourceStore::new(args.store.clone(), args.commit_log.clone());
     let created = source.back_up(&to, now_ms()).await?;
     report(&created, true);
     if let Some(name) = &args.name {

@@ -156,7 +156,7 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         let to = BackupRepository::create(to.to_str().unwrap()).unwrap();
-        let mut source = backup::BackupSource::new(store.to_owned(), None);
+        let mut source = backup::BackupSourceStore::new(store.to_owned(), None);
         source.back_up(&to, 1_000).await.unwrap();
     }
 

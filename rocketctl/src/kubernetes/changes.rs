@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use operator_core::build::{ClusterObjects, DYNAMIC_MARK};
+use operator_core::build::{DYNAMIC_MARK, DesiredKubeObjects};
 use operator_core::plan::desired_pods;
 use serde_json::Value;
 
@@ -68,7 +68,8 @@ fn compare(old: &ClusterManifest, new: &ClusterManifest) -> Vec<String> {
     let mut restarts: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut at_once: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (pod, set) in after.iter().filter(|(pod, _)| before.contains_key(*pod)) {
-        let file = |objects: &ClusterObjects| objects.config_of(pod).unwrap_or_default().to_owned();
+        let file =
+            |objects: &DesiredKubeObjects| objects.config_of(pod).unwrap_or_default().to_owned();
         let (static_keys, dynamic_keys) = changed_keys(&file(&old.objects), &file(&new.objects));
         let mut reasons: Vec<String> = static_keys.into_iter().collect();
         if template(&old.objects, set) != template(&new.objects, set) {
@@ -100,7 +101,7 @@ fn compare(old: &ClusterManifest, new: &ClusterManifest) -> Vec<String> {
 }
 
 fn template<'a>(
-    objects: &'a ClusterObjects,
+    objects: &'a DesiredKubeObjects,
     set: &str,
 ) -> Option<&'a k8s_openapi::api::core::v1::PodTemplateSpec> {
     let named = |s: &&StatefulSet| s.metadata.name.as_deref() == Some(set);

@@ -29,11 +29,11 @@ use crate::output::OutputFormat;
     version,
     max_term_width = 120
 )]
-pub(crate) struct PluginCli {
+pub(crate) struct KubectlPluginCli {
     #[command(flatten)]
     kubectl: Kubectl,
     #[command(subcommand)]
-    command: PluginCommand,
+    command: KubectlPluginCommand,
 }
 
 #[derive(Args, Debug, Clone)]
@@ -52,17 +52,17 @@ struct Kubectl {
 
 /// A RocketCluster.
 #[derive(Args, Debug)]
-struct TargetCluster {
+struct TargetClusterArgs {
     /// Name of the RocketCluster (default: the only one in the namespace)
     cluster: Option<String>,
 }
 
 #[derive(Subcommand, Debug)]
-enum PluginCommand {
+enum KubectlPluginCommand {
     /// Show brokers, roles, lag, and what the cluster is waiting for
     Status {
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
         /// Output format
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
@@ -70,7 +70,7 @@ enum PluginCommand {
     /// Show what the operator does next and why it waits, or what a changed file would do
     Plan {
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
         /// File with the changed RocketCluster; nothing is applied
         #[arg(short = 'f', long = "file", value_name = "FILE")]
         file: Option<PathBuf>,
@@ -78,7 +78,7 @@ enum PluginCommand {
     /// Restart all pods one after the other, slaves before their masters
     Roll {
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
         /// Only brokers, or only name servers
         #[arg(long, value_parser = ["broker", "namesrv"])]
         component: Option<String>,
@@ -87,31 +87,31 @@ enum PluginCommand {
         pod: Option<String>,
     },
     /// Let the operator change nothing until `resume`
-    Pause(TargetCluster),
+    Pause(TargetClusterArgs),
     /// Let the operator work again after `pause` or `hibernate`
-    Resume(TargetCluster),
+    Resume(TargetClusterArgs),
     /// Stop all pods until `resume`; volumes and addresses stay
-    Hibernate(TargetCluster),
+    Hibernate(TargetClusterArgs),
     /// Let a broker take no new messages; consumers still read the others
     Drain {
         /// The broker's pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
     },
     /// Let a broker take new messages again after `drain`
     Undrain {
         /// The broker's pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
     },
     /// Give a slave or follower an empty volume; it copies everything from its master or leader
     Rebuild {
         /// The broker's pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
     },
     /// Show the logs of all pods, or of one
     Logs {
@@ -130,7 +130,7 @@ enum PluginCommand {
     /// Collect objects, events and logs in one file for a problem report; it contains no Secrets
     Bundle {
         #[command(flatten)]
-        target: TargetCluster,
+        target: TargetClusterArgs,
         /// Namespace of the operator
         #[arg(long, default_value = "rocketcluster-system", value_name = "NAMESPACE")]
         operator: String,
@@ -138,25 +138,25 @@ enum PluginCommand {
 }
 
 /// Parses the command line, which begins with the program's name.
-pub(crate) fn parse(args: &[OsString]) -> Result<PluginCli, clap::Error> {
-    PluginCli::try_parse_from(args)
+pub(crate) fn parse(args: &[OsString]) -> Result<KubectlPluginCli, clap::Error> {
+    KubectlPluginCli::try_parse_from(args)
 }
 
-pub(crate) fn run(cli: PluginCli) -> Result<()> {
+pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
     let kubectl = cli.kubectl;
     match cli.command {
-        PluginCommand::Status { target, output } => {
+        KubectlPluginCommand::Status { target, output } => {
             let clusters = match &target.cluster {
                 Some(_) => vec![kubectl.cluster(&target)?],
                 None => kubectl.clusters()?,
             };
             output.show(&clusters, || status::show(&clusters))
         }
-        PluginCommand::Plan { target, file: None } => {
+        KubectlPluginCommand::Plan { target, file: None } => {
             status::show_plan(&kubectl.cluster(&target)?);
             Ok(())
         }
-        PluginCommand::Plan {
+        KubectlPluginCommand::Plan {
             target,
             file: Some(file),
         } => changes::show(&file, |name| {
@@ -168,7 +168,7 @@ pub(crate) fn run(cli: PluginCli) -> Result<()> {
             );
             kubectl.json_opt(&["get", "rocketcluster", name, "--ignore-not-found"])
         }),
-        PluginCommand::Roll {
+        KubectlPluginCommand::Roll {
             target,
             component,
             pod,
@@ -195,17 +195,19 @@ pub(crate) fn run(cli: PluginCli) -> Result<()> {
             );
             Ok(())
         }
-        PluginCommand::Pause(target) => kubectl.set(&target, json!({"paused": true}), "is paused"),
-        PluginCommand::Resume(target) => {
+        KubectlPluginCommand::Pause(target) => {
+            kubectl.set(&target, json!({"paused": true}), "is paused")
+        }
+        KubectlPluginCommand::Resume(target) => {
             let spec = json!({"paused": false, "hibernated": false});
             kubectl.set(&target, spec, "is operated again")
         }
-        PluginCommand::Hibernate(target) => {
+        KubectlPluginCommand::Hibernate(target) => {
             kubectl.set(&target, json!({"hibernated": true}), "is being hibernated")
         }
-        PluginCommand::Drain { pod, target } => kubectl.fence(&target, &pod, true),
-        PluginCommand::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
-        PluginCommand::Rebuild { pod, target } => {
+        KubectlPluginCommand::Drain { pod, target } => kubectl.fence(&target, &pod, true),
+        KubectlPluginCommand::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
+        KubectlPluginCommand::Rebuild { pod, target } => {
             let name = kubectl.cluster_name(&target)?;
             let pod = kubectl.pod(&name, &pod)?;
             let rebuild = format!("{ANNOTATION_REBUILD}=true");
@@ -215,13 +217,13 @@ pub(crate) fn run(cli: PluginCli) -> Result<()> {
             );
             Ok(())
         }
-        PluginCommand::Logs {
+        KubectlPluginCommand::Logs {
             pod,
             cluster,
             follow,
             tail,
         } => {
-            let name = kubectl.cluster_name(&TargetCluster { cluster })?;
+            let name = kubectl.cluster_name(&TargetClusterArgs { cluster })?;
             let tail = format!("--tail={tail}");
             let mut arguments = vec!["logs", "--all-containers", &tail];
             if follow {
@@ -243,7 +245,7 @@ pub(crate) fn run(cli: PluginCli) -> Result<()> {
             ensure!(status.success(), "kubectl logs ended with {status}");
             Ok(())
         }
-        PluginCommand::Bundle { target, operator } => {
+        KubectlPluginCommand::Bundle { target, operator } => {
             let name = kubectl.cluster_name(&target)?;
             bundle::collect(&kubectl, &name, &operator)
         }
@@ -297,13 +299,13 @@ impl Kubectl {
         serde_json::from_value(list["items"].take()).context("the RocketClusters")
     }
 
-    fn cluster(&self, target: &TargetCluster) -> Result<RocketCluster> {
+    fn cluster(&self, target: &TargetClusterArgs) -> Result<RocketCluster> {
         let name = self.cluster_name(target)?;
         let cluster = self.json(&["get", "rocketcluster", &name])?;
         serde_json::from_value(cluster).with_context(|| format!("the RocketCluster {name}"))
     }
 
-    fn cluster_name(&self, target: &TargetCluster) -> Result<String> {
+    fn cluster_name(&self, target: &TargetClusterArgs) -> Result<String> {
         if let Some(name) = &target.cluster {
             return Ok(name.clone());
         }
@@ -340,7 +342,7 @@ impl Kubectl {
         })
     }
 
-    fn set(&self, target: &TargetCluster, spec: Value, done: &str) -> Result<()> {
+    fn set(&self, target: &TargetClusterArgs, spec: Value, done: &str) -> Result<()> {
         let name = self.cluster_name(target)?;
         self.patch(&name, &json!({"spec": spec}))?;
         say!("{name} {done}");
@@ -354,7 +356,7 @@ impl Kubectl {
         Ok(())
     }
 
-    fn fence(&self, target: &TargetCluster, pod: &str, fenced: bool) -> Result<()> {
+    fn fence(&self, target: &TargetClusterArgs, pod: &str, fenced: bool) -> Result<()> {
         let cluster = self.cluster(target)?;
         let name = cluster.metadata.name.clone().unwrap_or_default();
         let mut pods = cluster.spec.broker.fenced.clone();
@@ -401,7 +403,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_sound() {
-        PluginCli::command().debug_assert();
+        KubectlPluginCli::command().debug_assert();
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use operator_core::api::{BrokerStatus, ReplicaRole, RocketCluster, RocketClusterStatus};
+use operator_core::api::{BrokerStatus, BrokerStatusRole, RocketCluster, RocketClusterStatus};
 use operator_core::status::{DEGRADED, PROGRESSING, READY, UPDATE_PENDING};
 
 use crate::output::{TextTable, format_duration, print};
@@ -102,8 +102,8 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         table.row([
             broker.pod.clone(),
             match broker.role {
-                Some(ReplicaRole::Master) => "master",
-                Some(ReplicaRole::Slave) => "slave",
+                Some(BrokerStatusRole::Master) => "master",
+                Some(BrokerStatusRole::Slave) => "slave",
                 None => "",
             }
             .to_owned(),

@@ -16,15 +16,15 @@ use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::roles::broker_roles;
-use super::supervisor::{self, Supervisor, prepare};
+use super::supervisor::{self, LocalClusterSupervisor, prepare};
 use crate::admin::cluster;
 use crate::client::block_on;
 use crate::console::ConsoleServer;
 use crate::manifest::{self, ClusterManifest};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
 use crate::state::{
-    ClusterDir, ClusterPhase, ConfiguredRole, DataRoot, LocalClusterState, PodPhase, PodState,
-    select,
+    ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
+    LocalClustersRootDir, LocalPodPhase, LocalPodState, select,
 };
 
 /// Interval in which the state file of another process is read.
@@ -35,7 +35,7 @@ const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(1);
 const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Debug)]
-pub(crate) struct UpArgs {
+pub(crate) struct LocalClusterUpArgs {
     /// File with the RocketCluster YAML
     #[arg(short = 'f', long = "file", value_name = "FILE")]
     file: PathBuf,
@@ -67,7 +67,7 @@ pub(crate) struct UpArgs {
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
-pub(crate) struct DownArgs {
+pub(crate) struct LocalClusterDownArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: the only one)
     pub(crate) cluster: Option<String>,
     /// Also delete its data, logs and addresses
@@ -76,7 +76,7 @@ pub(crate) struct DownArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct StatusArgs {
+pub(crate) struct LocalClusterStatusArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: all)
     pub(crate) cluster: Option<String>,
     /// Output format
@@ -85,7 +85,7 @@ pub(crate) struct StatusArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct LogsArgs {
+pub(crate) struct LocalPodLogsArgs {
     /// Pod, or the end of its name such as `broker-0-0` (default: all pods)
     pod: Option<String>,
     /// Continue to print new lines
@@ -99,7 +99,7 @@ pub(crate) struct LogsArgs {
     pub(crate) cluster: Option<String>,
 }
 
-pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
+pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Result<()> {
     let text = manifest::read(&args.file)?;
     let first = manifest::check(&args.file, &text, None)?;
     first.check_owners(&args.file)?;
@@ -167,16 +167,16 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
     }
     prepare(root, &directory, &manifest, args.single_address)?;
     directory.replace("cluster.yaml", text.as_bytes())?;
-    let supervisor = Supervisor::new(directory.clone(), lock)?;
+    let supervisor = LocalClusterSupervisor::new(directory.clone(), lock)?;
     let started = Instant::now();
-    let mut progress = ProgressPrinter::new(started, args.supervise);
+    let mut progress = LocalPodProgressPrinter::new(started, args.supervise);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start threads")?;
     runtime.block_on(supervisor.run(manifest, |state| {
         progress.show(state);
-        if state.phase == ClusterPhase::Running
+        if state.phase == LocalClusterPhase::Running
             && let Some(console) = console.take()
             && let Err(e) = show_console(console, &state.name_servers)
         {
@@ -201,8 +201,8 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 /// The cluster is running already: gives the supervisor the changed file, or says that nothing has
 /// changed.
 fn update(
-    directory: &ClusterDir,
-    args: &UpArgs,
+    directory: &LocalClusterDir,
+    args: &LocalClusterUpArgs,
     text: &str,
     new: &ClusterManifest,
     old: Option<&ClusterManifest>,
@@ -211,7 +211,7 @@ fn update(
     let state = directory
         .state()
         .with_context(|| format!("{title} is just starting; try again"))?;
-    if state.phase == ClusterPhase::Stopping {
+    if state.phase == LocalClusterPhase::Stopping {
         bail!("{title} is just stopping; try again");
     }
     let addresses = directory
@@ -226,7 +226,7 @@ fn update(
     let is_same = |old: &ClusterManifest| {
         old.value == new.value && old.topics == new.topics && old.secrets == new.secrets
     };
-    if old.is_some_and(is_same) && state.phase == ClusterPhase::Running {
+    if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
         say!(
             "{title} is running already and {} has no changes (`rocketctl status`)",
             args.file.display()
@@ -245,9 +245,9 @@ fn update(
 }
 
 fn detach(
-    root: &DataRoot,
-    directory: &ClusterDir,
-    args: &UpArgs,
+    root: &LocalClustersRootDir,
+    directory: &LocalClusterDir,
+    args: &LocalClusterUpArgs,
     console: Option<SocketAddr>,
     manifest: &Path,
 ) -> Result<()> {
@@ -291,7 +291,7 @@ fn detach(
 
 /// Shows progress from the state file until every pod of `revision` is ready.
 fn wait_until_ready(
-    directory: &ClusterDir,
+    directory: &LocalClusterDir,
     mut supervisor: Option<Child>,
     before: Option<&LocalClusterState>,
     timeout: Option<u64>,
@@ -300,8 +300,8 @@ fn wait_until_ready(
     let mut waiting = None;
     let mut started = Instant::now();
     let (mut progress, revision) = match before {
-        Some(state) => (ProgressPrinter::after(state), state.revision + 1),
-        None => (ProgressPrinter::new(started, false), 1),
+        Some(state) => (LocalPodProgressPrinter::after(state), state.revision + 1),
+        None => (LocalPodProgressPrinter::new(started, false), 1),
     };
     progress.detached = true;
     let mut last = revision;
@@ -316,7 +316,7 @@ fn wait_until_ready(
                 bail!("{}", state.problem);
             }
             progress.show(&state);
-            if state.phase == ClusterPhase::Running {
+            if state.phase == LocalClusterPhase::Running {
                 return Ok(());
             }
             match &state.scale_in {
@@ -360,11 +360,11 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
-pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
+pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> Result<()> {
     let alive: Vec<_> = root
         .clusters()
         .into_iter()
-        .filter(ClusterDir::is_running)
+        .filter(LocalClusterDir::is_running)
         .collect();
     let directory = match select(alive, args.cluster.as_deref(), "running") {
         Ok(directory) => directory,
@@ -384,7 +384,7 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
             )
         })?;
         let started = Instant::now();
-        let mut progress = ProgressPrinter::after(&state);
+        let mut progress = LocalPodProgressPrinter::after(&state);
         while directory.is_running() {
             if let Some(state) = directory.state() {
                 progress.show(&state);
@@ -418,7 +418,7 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
+pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs) -> Result<()> {
     let mut directories = root.clusters();
     if args.cluster.is_some() {
         directories = vec![select(directories, args.cluster.as_deref(), "known")?];
@@ -444,7 +444,7 @@ pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
 
 /// A cluster and its current state.
 struct LocalClusterStatus {
-    directory: ClusterDir,
+    directory: LocalClusterDir,
     alive: bool,
     /// `None` if the cluster is not running.
     state: Option<LocalClusterState>,
@@ -452,7 +452,7 @@ struct LocalClusterStatus {
     standings: BTreeMap<String, ReplicaRoleInfo>,
 }
 
-async fn load_status(directory: ClusterDir) -> LocalClusterStatus {
+async fn load_status(directory: LocalClusterDir) -> LocalClusterStatus {
     let alive = directory.is_running();
     let state = directory.state().filter(|_| alive);
     let standings = match &state {
@@ -460,7 +460,7 @@ async fn load_status(directory: ClusterDir) -> LocalClusterStatus {
             let elected = state
                 .pods
                 .iter()
-                .filter(|pod| pod.duty == Some(ConfiguredRole::Elected));
+                .filter(|pod| pod.duty == Some(ConfiguredBrokerRole::Elected));
             let members: Vec<&str> = elected.map(|pod| pod.address.as_str()).collect();
             broker_roles(&state.name_servers.join(";"), &members).await
         }
@@ -542,26 +542,26 @@ fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
 }
 
 /// Prints what has happened to the pods since the last call, one line each.
-struct ProgressPrinter {
+struct LocalPodProgressPrinter {
     started: Instant,
     silent: bool,
     /// The cluster runs in the background.
     detached: bool,
-    seen: BTreeMap<String, PodProgress>,
+    seen: BTreeMap<String, LocalPodProgress>,
     summed_up: u64,
     scale_in: Option<String>,
 }
 
 #[derive(Default)]
-struct PodProgress {
-    phase: Option<PodPhase>,
+struct LocalPodProgress {
+    phase: Option<LocalPodPhase>,
     revision: u64,
     restarts: u32,
     told: String,
 }
 
-impl PodProgress {
-    fn of(pod: &PodState) -> Self {
+impl LocalPodProgress {
+    fn of(pod: &LocalPodState) -> Self {
         Self {
             phase: Some(pod.phase),
             revision: pod.revision,
@@ -571,7 +571,7 @@ impl PodProgress {
     }
 }
 
-impl ProgressPrinter {
+impl LocalPodProgressPrinter {
     fn new(started: Instant, silent: bool) -> Self {
         Self {
             started,
@@ -589,7 +589,9 @@ impl ProgressPrinter {
         progress.detached = true;
         progress.summed_up = state.revision;
         for pod in &state.pods {
-            progress.seen.insert(pod.name.clone(), PodProgress::of(pod));
+            progress
+                .seen
+                .insert(pod.name.clone(), LocalPodProgress::of(pod));
         }
         progress
     }
@@ -605,29 +607,36 @@ impl ProgressPrinter {
                 tell!("  {mark} {:<width$}  {:<21}  {text}", pod.name, pod.address)
             };
             let again = seen.revision != pod.revision || seen.restarts != pod.restarts;
-            if pod.phase == PodPhase::Ready && (seen.phase != Some(PodPhase::Ready) || again) {
+            if pod.phase == LocalPodPhase::Ready
+                && (seen.phase != Some(LocalPodPhase::Ready) || again)
+            {
                 let took = pod
                     .ready_after_ms
                     .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
                     .unwrap_or_default();
                 let what = match pod.duty {
                     None => "ready",
-                    Some(ConfiguredRole::Slave) => "registered as slave",
-                    Some(ConfiguredRole::Master | ConfiguredRole::Elected) => "registered",
+                    Some(ConfiguredBrokerRole::Slave) => "registered as slave",
+                    Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => {
+                        "registered"
+                    }
                 };
                 line(&coloured("✓", Colour::Green), &format!("{what}{took}"));
             }
-            if pod.phase == PodPhase::BackOff && (seen.phase != Some(PodPhase::BackOff) || again) {
+            if pod.phase == LocalPodPhase::BackOff
+                && (seen.phase != Some(LocalPodPhase::BackOff) || again)
+            {
                 line(
                     &coloured("✗", Colour::Red),
                     &format!("died: {}", pod.message),
                 );
             }
-            if pod.phase == PodPhase::Stopped && seen.phase.is_some_and(|p| p != PodPhase::Stopped)
+            if pod.phase == LocalPodPhase::Stopped
+                && seen.phase.is_some_and(|p| p != LocalPodPhase::Stopped)
             {
                 line(&coloured("✓", Colour::Green), "stopped");
             }
-            let waits = matches!(pod.phase, PodPhase::Starting | PodPhase::Pending)
+            let waits = matches!(pod.phase, LocalPodPhase::Starting | LocalPodPhase::Pending)
                 && !pod.message.is_empty();
             if waits && self.started.elapsed() > EXPLAIN_WAIT_AFTER && seen.told != pod.message {
                 line(&coloured("…", Colour::Yellow), &pod.message);
@@ -645,7 +654,7 @@ impl ProgressPrinter {
         if !state.problem.is_empty() {
             eprintln!("{}", state.problem);
         }
-        if state.phase == ClusterPhase::Running
+        if state.phase == LocalClusterPhase::Running
             && self.summed_up != state.revision
             && state.problem.is_empty()
         {
@@ -714,7 +723,7 @@ impl ProgressPrinter {
     }
 }
 
-pub(crate) fn logs(root: &DataRoot, args: &LogsArgs) -> Result<()> {
+pub(crate) fn logs(root: &LocalClustersRootDir, args: &LocalPodLogsArgs) -> Result<()> {
     let directory = select(root.clusters(), args.cluster.as_deref(), "known")?;
     let mut files: Vec<PathBuf> = std::fs::read_dir(directory.logs())
         .with_context(|| format!("cannot read {}", directory.logs().display()))?

@@ -13,12 +13,12 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use operator_core::build::{
-    ClusterObjects, LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
+    DesiredKubeObjects, LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
 };
-use operator_core::validate::{PasswordRotation, TlsSettings};
+use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 
-use crate::state::ConfiguredRole;
-use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LoopbackNetwork, PodAddresses};
+use crate::state::ConfiguredBrokerRole;
+use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LocalPodAddresses, LoopbackNetwork};
 use crate::state::secrets::{self, SecretMap};
 
 /// The default of Kubernetes.
@@ -54,7 +54,7 @@ pub(crate) struct LocalPod {
     pub(crate) name: String,
     pub(crate) program: ServerKind,
     /// `None` for a name server.
-    pub(crate) duty: Option<ConfiguredRole>,
+    pub(crate) duty: Option<ConfiguredBrokerRole>,
     /// Hash of its file in the ConfigMap. The process reports that of the file with local paths.
     pub(crate) config_hash: Option<String>,
     pub(crate) args: Vec<String>,
@@ -72,7 +72,7 @@ pub(crate) struct LocalPod {
     /// The members of its dledger group: `host:port` by id.
     pub(crate) members: BTreeMap<String, String>,
     /// Its certificates.
-    pub(crate) tls: Option<TlsSettings>,
+    pub(crate) tls: Option<ValidatedTlsSpec>,
     /// Whether its broker refuses requests without a user.
     pub(crate) enforces_users: bool,
     /// As whom its broker signs its requests.
@@ -107,14 +107,14 @@ impl LocalPod {
 
 /// All pods, and the host names by which they find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LocalPlan {
+pub(crate) struct LocalClusterPlan {
     /// Name servers first.
     pub(crate) pods: Vec<LocalPod>,
     pub(crate) hosts: String,
     pub(crate) name_servers: Vec<SocketAddr>,
 }
 
-struct PlacedPod<'a> {
+struct LocalPodWithAddress<'a> {
     name: String,
     labels: BTreeMap<String, String>,
     set: &'a StatefulSet,
@@ -125,11 +125,11 @@ struct PlacedPod<'a> {
 
 /// Makes the plan and gives new pods an address. `directory` is the cluster's directory.
 pub(crate) fn plan(
-    objects: &ClusterObjects,
+    objects: &DesiredKubeObjects,
     secrets: &SecretMap,
-    addresses: &mut PodAddresses,
+    addresses: &mut LocalPodAddresses,
     directory: &Path,
-) -> Result<LocalPlan> {
+) -> Result<LocalClusterPlan> {
     let mut placed = Vec::new();
     for set in &objects.stateful_sets {
         let (name, spec) = (
@@ -156,7 +156,7 @@ pub(crate) fn plan(
                 ordinal.to_string(),
             );
             let place = addresses.assign_slot(&pod, first)?;
-            placed.push(PlacedPod {
+            placed.push(LocalPodWithAddress {
                 name: pod,
                 labels,
                 set,
@@ -191,7 +191,7 @@ pub(crate) fn plan(
             )
         })
         .collect::<Result<_>>()?;
-    Ok(LocalPlan {
+    Ok(LocalClusterPlan {
         pods,
         hosts: hosts(&objects.services, &placed),
         name_servers,
@@ -202,7 +202,7 @@ fn name_of(name: &Option<String>) -> Result<&str> {
     name.as_deref().context("an object has no name")
 }
 
-fn pod_spec<'a>(pod: &PlacedPod<'a>) -> Result<&'a PodSpec> {
+fn pod_spec<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a PodSpec> {
     pod.set
         .spec
         .as_ref()
@@ -210,7 +210,7 @@ fn pod_spec<'a>(pod: &PlacedPod<'a>) -> Result<&'a PodSpec> {
         .with_context(|| format!("{} has no pod template", pod.name))
 }
 
-fn container<'a>(pod: &PlacedPod<'a>) -> Result<&'a Container> {
+fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
     if spec
         .init_containers
@@ -236,7 +236,7 @@ fn container<'a>(pod: &PlacedPod<'a>) -> Result<&'a Container> {
 fn port_named(
     container: &Container,
     name: &str,
-    addresses: &PodAddresses,
+    addresses: &LocalPodAddresses,
     place: u8,
 ) -> Result<(u16, u16)> {
     let ports = container.ports.as_deref().unwrap_or_default();
@@ -251,21 +251,21 @@ fn port_named(
 }
 
 /// The role according to a broker's file.
-fn configured_role(config: &Properties) -> ConfiguredRole {
+fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
     if config.get(ENABLE_ELECTION) == Some("true") {
-        ConfiguredRole::Elected
+        ConfiguredBrokerRole::Elected
     } else if config.get("brokerRole") == Some("SLAVE") {
-        ConfiguredRole::Slave
+        ConfiguredBrokerRole::Slave
     } else {
-        ConfiguredRole::Master
+        ConfiguredBrokerRole::Master
     }
 }
 
 /// The local address for a `host:port` with the name of a pod.
 fn local_address(
     target: &str,
-    placed: &[PlacedPod<'_>],
-    addresses: &PodAddresses,
+    placed: &[LocalPodWithAddress<'_>],
+    addresses: &LocalPodAddresses,
 ) -> Result<SocketAddr> {
     let (host, port) = target.rsplit_once(':').context("no port")?;
     let port: i32 = port.parse().context("its port is not a number")?;
@@ -299,8 +299,8 @@ fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
 /// The same with local addresses.
 fn local_members(
     peers: &str,
-    placed: &[PlacedPod<'_>],
-    addresses: &PodAddresses,
+    placed: &[LocalPodWithAddress<'_>],
+    addresses: &LocalPodAddresses,
 ) -> Result<BTreeMap<String, String>> {
     let mut members = members_of(peers)?;
     for target in members.values_mut() {
@@ -310,11 +310,11 @@ fn local_members(
 }
 
 fn make_pod(
-    pod: &PlacedPod<'_>,
-    placed: &[PlacedPod<'_>],
-    objects: &ClusterObjects,
+    pod: &LocalPodWithAddress<'_>,
+    placed: &[LocalPodWithAddress<'_>],
+    objects: &DesiredKubeObjects,
     secrets: &SecretMap,
-    addresses: &PodAddresses,
+    addresses: &LocalPodAddresses,
     directory: &Path,
     name_servers: &[SocketAddr],
 ) -> Result<LocalPod> {
@@ -460,7 +460,7 @@ fn probe_port(container: &Container) -> &str {
 }
 
 fn environment(
-    pod: &PlacedPod<'_>,
+    pod: &LocalPodWithAddress<'_>,
     wanted: &[EnvVar],
     secrets: &SecretMap,
 ) -> BTreeMap<String, String> {
@@ -522,7 +522,7 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
 
 /// Maps directories in the container to local directories. `directory` is that of the cluster.
 fn mounts(
-    pod: &PlacedPod<'_>,
+    pod: &LocalPodWithAddress<'_>,
     spec: &PodSpec,
     container: &Container,
     secrets: &SecretMap,
@@ -611,7 +611,7 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
 
 /// Writes each Service's name with the addresses of the pods that it selects. Services have no
 /// address of their own here, and clients need none.
-fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
+fn hosts(services: &[Service], placed: &[LocalPodWithAddress<'_>]) -> String {
     let mut out =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");
     for service in services {
@@ -651,7 +651,7 @@ mod tests {
     use super::*;
     use crate::manifest;
 
-    fn planned(spec: &str, network: LoopbackNetwork) -> LocalPlan {
+    fn planned(spec: &str, network: LoopbackNetwork) -> LocalClusterPlan {
         let text = format!(
             "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo, namespace: shop}}\nspec: {spec}\n"
         );
@@ -659,7 +659,7 @@ mod tests {
         plan(
             &manifest.objects,
             &SecretMap::new(),
-            &mut PodAddresses::new(network),
+            &mut LocalPodAddresses::new(network),
             Path::new("/x/demo"),
         )
         .unwrap()
@@ -771,7 +771,7 @@ mod tests {
         let plan = planned("{mode: 2m-2s-async}", shared());
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
-        assert_eq!(slave.duty, Some(ConfiguredRole::Slave));
+        assert_eq!(slave.duty, Some(ConfiguredBrokerRole::Slave));
         let master = plan.pods.iter().find(|p| p.name == "demo-broker-1-0");
         let replication = &master.unwrap().env["ROCKETMQ_HA_LISTEN_PORT"];
         assert_eq!(
@@ -782,7 +782,7 @@ mod tests {
         let members: Vec<&LocalPod> = plan
             .pods
             .iter()
-            .filter(|p| p.duty == Some(ConfiguredRole::Elected))
+            .filter(|p| p.duty == Some(ConfiguredBrokerRole::Elected))
             .collect();
         assert_eq!(members.len(), 3);
         for member in members {
@@ -795,7 +795,7 @@ mod tests {
 
     #[test]
     fn a_name_that_is_no_pod_of_the_cluster_is_told() {
-        let addresses = PodAddresses::new(LoopbackNetwork::Shared { first_port: 20_000 });
+        let addresses = LocalPodAddresses::new(LoopbackNetwork::Shared { first_port: 20_000 });
         for (wrong, why) in [
             ("n0-nobody:10911", "there is no such pod"),
             ("n0-nobody:x", "its port is not a number"),
@@ -812,12 +812,15 @@ mod tests {
         let duty = |text: &str| configured_role(&Properties::parse(text.as_bytes()).unwrap());
         assert_eq!(
             duty("brokerName=a\nbrokerRole=SLAVE\n"),
-            ConfiguredRole::Slave
+            ConfiguredBrokerRole::Slave
         );
-        assert_eq!(duty("brokerRole=SYNC_MASTER\n"), ConfiguredRole::Master);
+        assert_eq!(
+            duty("brokerRole=SYNC_MASTER\n"),
+            ConfiguredBrokerRole::Master
+        );
         assert_eq!(
             duty("brokerRole=SLAVE\nenableDLegerCommitLog=true\n"),
-            ConfiguredRole::Elected
+            ConfiguredBrokerRole::Elected
         );
     }
 

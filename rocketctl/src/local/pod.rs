@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::LocalPod;
-use super::status_store::StatusStore;
-use crate::state::{PodPhase, SUPERVISED};
+use super::status_store::LocalClusterStateStore;
+use crate::state::{LocalPodPhase, SUPERVISED};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const MAX_LOG: u64 = 16 * 1024 * 1024;
 const LOG_TAIL: u64 = 4 * 1024;
 
 #[derive(Clone, Debug)]
-pub(crate) enum DesiredPodState {
+pub(crate) enum DesiredLocalPodState {
     Run {
         pod: Arc<LocalPod>,
         revision: u64,
@@ -50,20 +50,20 @@ pub(crate) enum DesiredPodState {
 
 pub(crate) async fn supervise(
     name: String,
-    mut desired: watch::Receiver<DesiredPodState>,
-    status_store: Arc<StatusStore>,
+    mut desired: watch::Receiver<DesiredLocalPodState>,
+    status_store: Arc<LocalClusterStateStore>,
 ) {
     let mut pause = INITIAL_BACKOFF;
     loop {
         let wanted = desired.borrow_and_update().clone();
-        let DesiredPodState::Run { pod, revision } = wanted else {
+        let DesiredLocalPodState::Run { pod, revision } = wanted else {
             break;
         };
         let started = Instant::now();
         let reason = match start(&pod) {
             Ok(mut child) => {
                 status_store.update(&name, |p| {
-                    p.phase = PodPhase::Starting;
+                    p.phase = LocalPodPhase::Starting;
                     p.live = false;
                     p.message.clear();
                     p.pid = child.id();
@@ -75,7 +75,7 @@ pub(crate) async fn supervise(
                 match monitor(&mut child, &pod, &mut desired, &status_store).await {
                     Some(status) => describe(status, &pod.log),
                     None => {
-                        status_store.update(&name, |p| p.phase = PodPhase::Stopping);
+                        status_store.update(&name, |p| p.phase = LocalPodPhase::Stopping);
                         stop(&mut child, pod.grace, &mut desired).await;
                         pause = INITIAL_BACKOFF;
                         continue;
@@ -88,7 +88,7 @@ pub(crate) async fn supervise(
             pause = INITIAL_BACKOFF;
         }
         status_store.update(&name, |p| {
-            p.phase = PodPhase::BackOff;
+            p.phase = LocalPodPhase::BackOff;
             p.live = false;
             p.pid = None;
             p.restarts += 1;
@@ -104,7 +104,7 @@ pub(crate) async fn supervise(
         }
     }
     status_store.update(&name, |p| {
-        p.phase = PodPhase::Stopped;
+        p.phase = LocalPodPhase::Stopped;
         p.live = false;
         p.pid = None;
         p.message.clear();
@@ -166,8 +166,8 @@ fn start(pod: &LocalPod) -> Result<Child> {
 async fn monitor(
     child: &mut Child,
     pod: &LocalPod,
-    desired: &mut watch::Receiver<DesiredPodState>,
-    status_store: &StatusStore,
+    desired: &mut watch::Receiver<DesiredLocalPodState>,
+    status_store: &LocalClusterStateStore,
 ) -> Option<ExitStatus> {
     let started = Instant::now();
     let probing = async {
@@ -187,7 +187,7 @@ async fn monitor(
                             ready = true;
                             let took = started.elapsed();
                             status_store.update(&pod.name, |p| {
-                                p.phase = PodPhase::Ready;
+                                p.phase = LocalPodPhase::Ready;
                                 p.message.clear();
                                 p.ready_after_ms.get_or_insert(
                                     u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
@@ -200,7 +200,7 @@ async fn monitor(
                         if !ready || failures >= FAILURE_THRESHOLD {
                             ready = false;
                             status_store.update(&pod.name, |p| {
-                                p.phase = PodPhase::Starting;
+                                p.phase = LocalPodPhase::Starting;
                                 p.message = reason;
                             });
                         }
@@ -225,16 +225,23 @@ async fn monitor(
 }
 
 /// Waits until this process is no longer wanted as it is.
-async fn wait_for_desired_change(pod: &LocalPod, desired: &mut watch::Receiver<DesiredPodState>) {
+async fn wait_for_desired_change(
+    pod: &LocalPod,
+    desired: &mut watch::Receiver<DesiredLocalPodState>,
+) {
     while desired.changed().await.is_ok() {
         match &*desired.borrow_and_update() {
-            DesiredPodState::Run { pod: wanted, .. } if wanted.needs_no_restart(pod) => {}
+            DesiredLocalPodState::Run { pod: wanted, .. } if wanted.needs_no_restart(pod) => {}
             _ => return,
         }
     }
 }
 
-async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<DesiredPodState>) {
+async fn stop(
+    child: &mut Child,
+    grace: Duration,
+    desired: &mut watch::Receiver<DesiredLocalPodState>,
+) {
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())
@@ -242,7 +249,7 @@ async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<
     let told = pid.is_some_and(|pid| kill_process(pid, Signal::TERM).is_ok());
     if told {
         let impatient = async {
-            while !matches!(*desired.borrow_and_update(), DesiredPodState::Kill) {
+            while !matches!(*desired.borrow_and_update(), DesiredLocalPodState::Kill) {
                 if desired.changed().await.is_err() {
                     return;
                 }

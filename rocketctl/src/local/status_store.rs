@@ -2,30 +2,30 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::state::secrets::ClusterAccess;
-use crate::state::{ClusterDir, ClusterPhase, LocalClusterState, PodState};
+use crate::state::secrets::LocalClusterCredentials;
+use crate::state::{LocalClusterDir, LocalClusterPhase, LocalClusterState, LocalPodState};
 
 /// The state of all pods. Tasks can wait for a change, and every change is also written to
 /// `state.json`.
-pub(crate) struct StatusStore {
-    directory: ClusterDir,
+pub(crate) struct LocalClusterStateStore {
+    directory: LocalClusterDir,
     state: Mutex<LocalClusterState>,
     version: watch::Sender<u64>,
 }
 
-impl StatusStore {
-    pub(crate) fn new(directory: ClusterDir) -> Result<Self> {
+impl LocalClusterStateStore {
+    pub(crate) fn new(directory: LocalClusterDir) -> Result<Self> {
         let state = LocalClusterState {
             namespace: directory.namespace.clone(),
             name: directory.name.clone(),
             supervisor: std::process::id(),
-            phase: ClusterPhase::Starting,
+            phase: LocalClusterPhase::Starting,
             revision: 0,
             problem: String::new(),
             waiting: None,
             scale_in: None,
             name_servers: Vec::new(),
-            access: ClusterAccess::default(),
+            access: LocalClusterCredentials::default(),
             data: directory.path.clone(),
             pods: Vec::new(),
         };
@@ -55,7 +55,7 @@ impl StatusStore {
         self.version.send_modify(|v| *v += 1);
     }
 
-    pub(crate) fn update(&self, pod: &str, change: impl FnOnce(&mut PodState)) {
+    pub(crate) fn update(&self, pod: &str, change: impl FnOnce(&mut LocalPodState)) {
         self.change(|state| {
             if let Some(found) = state.pods.iter_mut().find(|p| p.name == pod) {
                 change(found);
@@ -75,7 +75,11 @@ impl StatusStore {
         }
     }
 
-    pub(crate) async fn wait_for_pod(&self, name: &str, mut done: impl FnMut(&PodState) -> bool) {
+    pub(crate) async fn wait_for_pod(
+        &self,
+        name: &str,
+        mut done: impl FnMut(&LocalPodState) -> bool,
+    ) {
         self.wait_until(|s| s.pods.iter().find(|p| p.name == name).is_none_or(&mut done))
             .await;
     }

@@ -10,48 +10,48 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use operator_core::build::{ClusterObjects, build};
+use operator_core::build::{DesiredKubeObjects, build};
 use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::plan::{self, LocalPod, ServerKind};
-use super::pod::{DesiredPodState, supervise};
-use super::status_store::StatusStore;
+use super::pod::{DesiredLocalPodState, supervise};
+use super::status_store::LocalClusterStateStore;
 use crate::manifest::{self, ClusterManifest};
-use crate::state::network::{self, PodAddresses};
+use crate::state::network::{self, LocalPodAddresses};
 use crate::state::{
-    ClusterDir, ClusterPhase, ConfiguredRole, DataRoot, LocalClusterState, PodPhase, PodState,
-    SupervisorLock, secrets,
+    ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
+    LocalClustersRootDir, LocalPodPhase, LocalPodState, SupervisorLock, secrets,
 };
 
-struct PodHandle {
-    desired: watch::Sender<DesiredPodState>,
+struct LocalPodHandle {
+    desired: watch::Sender<DesiredLocalPodState>,
     pod: Arc<LocalPod>,
-    /// See [`PodState::revision`].
+    /// See [`LocalPodState::revision`].
     revision: u64,
     task: JoinHandle<()>,
 }
 
-impl PodHandle {
+impl LocalPodHandle {
     /// Gives the pod new settings. Its process restarts if they need that.
     fn update(&mut self, pod: &Arc<LocalPod>) {
         self.revision += u64::from(!self.pod.needs_no_restart(pod));
         self.pod = pod.clone();
-        self.desired.send_replace(DesiredPodState::Run {
+        self.desired.send_replace(DesiredLocalPodState::Run {
             pod: pod.clone(),
             revision: self.revision,
         });
     }
 }
 
-pub(crate) struct Supervisor {
-    directory: ClusterDir,
-    status_store: Arc<StatusStore>,
-    pods: BTreeMap<String, PodHandle>,
+pub(crate) struct LocalClusterSupervisor {
+    directory: LocalClusterDir,
+    status_store: Arc<LocalClusterStateStore>,
+    pods: BTreeMap<String, LocalPodHandle>,
     /// The last applied objects, as an API server would have them.
-    objects: ClusterObjects,
+    objects: DesiredKubeObjects,
     /// The pods that these objects ask for, name servers first.
     desired: Vec<Arc<LocalPod>>,
     /// The last applied resource, for the rules about changes.
@@ -62,9 +62,9 @@ pub(crate) struct Supervisor {
 /// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
 /// before it restart servers, so they must not begin.
 pub(super) fn check(
-    directory: &ClusterDir,
+    directory: &LocalClusterDir,
     manifest: &ClusterManifest,
-    addresses: &PodAddresses,
+    addresses: &LocalPodAddresses,
 ) -> Result<()> {
     let (path, cluster) = (&directory.path, &manifest.cluster);
     let now = jiff::Timestamp::now().as_second();
@@ -75,8 +75,8 @@ pub(super) fn check(
 
 /// Does everything that can fail because of a user's mistake, before any process starts.
 pub(crate) fn prepare(
-    root: &DataRoot,
-    directory: &ClusterDir,
+    root: &LocalClustersRootDir,
+    directory: &LocalClusterDir,
     manifest: &ClusterManifest,
     single_address: bool,
 ) -> Result<()> {
@@ -90,7 +90,7 @@ pub(crate) fn prepare(
                 directory.namespace,
                 directory.name
             );
-            PodAddresses::new(network::choose(
+            LocalPodAddresses::new(network::choose(
                 &seed,
                 &root.networks(),
                 many,
@@ -104,12 +104,12 @@ pub(crate) fn prepare(
     directory.write_addresses(&addresses)
 }
 
-impl Supervisor {
-    pub(crate) fn new(directory: ClusterDir, lock: SupervisorLock) -> Result<Self> {
+impl LocalClusterSupervisor {
+    pub(crate) fn new(directory: LocalClusterDir, lock: SupervisorLock) -> Result<Self> {
         Ok(Self {
-            status_store: Arc::new(StatusStore::new(directory.clone())?),
+            status_store: Arc::new(LocalClusterStateStore::new(directory.clone())?),
             directory,
-            objects: ClusterObjects::default(),
+            objects: DesiredKubeObjects::default(),
             desired: Vec::new(),
             pods: BTreeMap::new(),
             applied: None,
@@ -167,7 +167,7 @@ impl Supervisor {
         read().map_err(|error| self.report_failure(&error)).ok()
     }
 
-    fn addresses(&self) -> Result<PodAddresses> {
+    fn addresses(&self) -> Result<LocalPodAddresses> {
         self.directory
             .addresses()?
             .context("addresses.json is missing")
@@ -177,20 +177,20 @@ impl Supervisor {
         self.status_store.change(|s| {
             s.revision += 1;
             s.problem = format!("{error:#}");
-            s.phase = ClusterPhase::Running;
+            s.phase = LocalClusterPhase::Running;
         });
     }
 
     fn start(&mut self, pod: &Arc<LocalPod>) {
         let revision = 1;
         self.status_store.change(|s| {
-            s.pods.push(PodState {
+            s.pods.push(LocalPodState {
                 name: pod.name.clone(),
                 program: pod.program.command().to_owned(),
                 duty: pod.duty,
                 address: pod.address.to_string(),
                 grpc: pod.grpc.map(|address| address.to_string()),
-                phase: PodPhase::Pending,
+                phase: LocalPodPhase::Pending,
                 live: false,
                 message: String::new(),
                 pid: None,
@@ -207,7 +207,7 @@ impl Supervisor {
                 )
             });
         });
-        let (desired, receiver) = watch::channel(DesiredPodState::Run {
+        let (desired, receiver) = watch::channel(DesiredLocalPodState::Run {
             pod: pod.clone(),
             revision,
         });
@@ -218,7 +218,7 @@ impl Supervisor {
         ));
         self.pods.insert(
             pod.name.clone(),
-            PodHandle {
+            LocalPodHandle {
                 desired,
                 pod: pod.clone(),
                 revision,
@@ -229,9 +229,9 @@ impl Supervisor {
 
     async fn remove(&mut self, name: &str) {
         if let Some(kept) = self.pods.get(name) {
-            kept.desired.send_replace(DesiredPodState::Stop);
+            kept.desired.send_replace(DesiredLocalPodState::Stop);
             self.status_store
-                .wait_for_pod(name, |p| p.phase == PodPhase::Stopped)
+                .wait_for_pod(name, |p| p.phase == LocalPodPhase::Stopped)
                 .await;
         }
         self.pods.remove(name);
@@ -247,9 +247,9 @@ impl Supervisor {
         show: &mut impl FnMut(&LocalClusterState),
     ) {
         self.status_store
-            .change(|s| s.phase = ClusterPhase::Stopping);
+            .change(|s| s.phase = LocalClusterPhase::Stopping);
         for stage in 0..=LAST_TO_STOP {
-            let mut going: BTreeMap<String, PodHandle> = BTreeMap::new();
+            let mut going: BTreeMap<String, LocalPodHandle> = BTreeMap::new();
             let names: Vec<String> = self
                 .pods
                 .iter()
@@ -258,7 +258,7 @@ impl Supervisor {
                 .collect();
             for name in names {
                 if let Some(kept) = self.pods.remove(&name) {
-                    kept.desired.send_replace(DesiredPodState::Stop);
+                    kept.desired.send_replace(DesiredLocalPodState::Stop);
                     going.insert(name, kept);
                 }
             }
@@ -273,7 +273,7 @@ impl Supervisor {
                             break;
                         }
                         _ = signals.next() => {
-                            kept.desired.send_replace(DesiredPodState::Kill);
+                            kept.desired.send_replace(DesiredLocalPodState::Kill);
                         }
                         _ = version.changed() => show(&self.status_store.state()),
                     }
@@ -290,8 +290,8 @@ const LAST_TO_STOP: u8 = 2;
 /// because their leader may change at any moment.
 fn shutdown_stage(pod: &LocalPod) -> u8 {
     match pod.duty {
-        Some(ConfiguredRole::Master | ConfiguredRole::Elected) => 0,
-        Some(ConfiguredRole::Slave) => 1,
+        Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,
+        Some(ConfiguredBrokerRole::Slave) => 1,
         None => LAST_TO_STOP,
     }
 }

@@ -7,17 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, bail};
 use operator_core::names;
 use operator_core::security::{PASSWORD, USERNAME};
-use operator_core::topics::{self, MetadataKind};
-use operator_core::validate::ValidatedCluster;
+use operator_core::topics::{self, MetadataResourceKind};
+use operator_core::validate::ValidatedClusterSpec;
 use operator_executor::metadata::{
     MetadataAdmin, RemotingMetadataAdmin, apply_changes, read_group,
 };
 
 use crate::client::admin;
-use crate::manifest::ManifestMetadata;
+use crate::manifest::ManifestMetadataResources;
 use crate::state::secrets::SecretMap;
 
-impl ManifestMetadata {
+impl ManifestMetadataResources {
     /// Creates them on all masters, or changes them. The error names the first one that a broker
     /// refuses. `secrets` has the users' passwords and the Secret of the first user, and
     /// `gone` the names of users to delete.
@@ -25,7 +25,7 @@ impl ManifestMetadata {
         &self,
         name_servers: &str,
         secrets: &SecretMap,
-        cluster: &ValidatedCluster,
+        cluster: &ValidatedClusterSpec,
         gone: &BTreeSet<String>,
     ) -> Result<()> {
         let mut users = self.users.clone();
@@ -49,13 +49,15 @@ impl ManifestMetadata {
         }
         // Users come first: whoever waits for a topic may use it at once.
         for (kind, declarations) in [
-            (MetadataKind::User, &users),
-            (MetadataKind::Topic, &self.topics),
-            (MetadataKind::ConsumerGroup, &self.groups),
+            (MetadataResourceKind::User, &users),
+            (MetadataResourceKind::Topic, &self.topics),
+            (MetadataResourceKind::ConsumerGroup, &self.groups),
         ] {
             let gone = match kind {
-                MetadataKind::User => gone.clone(),
-                MetadataKind::Topic | MetadataKind::ConsumerGroup => BTreeSet::new(),
+                MetadataResourceKind::User => gone.clone(),
+                MetadataResourceKind::Topic | MetadataResourceKind::ConsumerGroup => {
+                    BTreeSet::new()
+                }
             };
             if declarations.is_empty() && gone.is_empty() {
                 continue;

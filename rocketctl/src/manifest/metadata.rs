@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use operator_core::api::{RocketConsumerGroup, RocketTopic, RocketUser};
-use operator_core::topics::{DesiredMetadata, MetadataResource};
+use operator_core::topics::{DesiredMetadata, MetadataCustomResource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// The topics, consumer groups and users of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ManifestMetadata {
+pub(crate) struct ManifestMetadataResources {
     pub(crate) topics: Vec<DesiredMetadata>,
     pub(crate) groups: Vec<DesiredMetadata>,
     pub(crate) users: Vec<DesiredMetadata>,
 }
 
-impl ManifestMetadata {
+impl ManifestMetadataResources {
     /// Reads the checked objects that belong to this cluster.
     pub(crate) fn from_objects(cluster: &str, objects: &[Value]) -> Result<Self, String> {
         Ok(Self {
@@ -51,7 +51,7 @@ pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
         .collect()
 }
 
-fn declarations<K: MetadataResource + DeserializeOwned>(
+fn declarations<K: MetadataCustomResource + DeserializeOwned>(
     cluster: &str,
     kind: &str,
     objects: &[Value],

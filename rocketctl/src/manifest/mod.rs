@@ -11,12 +11,14 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
 use broker::BrokerSettings;
-use operator_core::api::{self, PullPolicy, RocketCluster, SecurityMode};
-use operator_core::build::ClusterObjects;
-use operator_core::validate::{OperatorDefaults, ValidatedCluster, ValidatedConsole, validate};
+use operator_core::api::{self, PullPolicy, RocketCluster, SecurityEnforcementMode};
+use operator_core::build::DesiredKubeObjects;
+use operator_core::validate::{
+    OperatorDefaults, ValidatedClusterSpec, ValidatedConsoleSpec, validate,
+};
 use serde_json::Value;
 
-pub(crate) use self::metadata::ManifestMetadata;
+pub(crate) use self::metadata::ManifestMetadataResources;
 use crate::state::secrets::{self, SecretMap};
 
 /// The largest file. etcd would not accept a larger object either.
@@ -26,12 +28,12 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// A checked RocketCluster, and the objects built from it.
 pub(crate) struct ClusterManifest {
     pub(crate) value: Value,
-    pub(crate) cluster: ValidatedCluster,
-    pub(crate) objects: ClusterObjects,
+    pub(crate) cluster: ValidatedClusterSpec,
+    pub(crate) objects: DesiredKubeObjects,
     /// It runs in the process of `rocketctl up`, not in a pod.
-    pub(crate) console: Option<ValidatedConsole>,
+    pub(crate) console: Option<ValidatedConsoleSpec>,
     /// Topics, consumer groups and users of the same file.
-    pub(crate) topics: ManifestMetadata,
+    pub(crate) topics: ManifestMetadataResources,
     /// Secrets of the same file.
     pub(crate) secrets: SecretMap,
     /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist
@@ -56,7 +58,9 @@ impl ClusterManifest {
     pub(crate) fn requires_sign_in(&self) -> bool {
         match &self.console {
             Some(console) => console.sign_in,
-            None => self.cluster.security.authentication == Some(SecurityMode::Enforcing),
+            None => {
+                self.cluster.security.authentication == Some(SecurityEnforcementMode::Enforcing)
+            }
         }
     }
 }
@@ -215,7 +219,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     check_broker_config(&cluster, &mut warnings).map_err(one)?;
     check_name_server_config(&cluster, &mut warnings).map_err(one)?;
     let objects = operator_core::build::build(&cluster);
-    let topics = ManifestMetadata::from_objects(&cluster.name, &declared).map_err(one)?;
+    let topics = ManifestMetadataResources::from_objects(&cluster.name, &declared).map_err(one)?;
     if cluster.security.authentication.is_none()
         && let Some(user) = topics.users().into_values().next()
     {
@@ -268,16 +272,16 @@ fn strip_nulls(value: &mut Value) {
 /// Checks the keys with the broker's own parser, so that a wrong value is reported before anything
 /// starts.
 fn check_broker_config(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    use config::broker::{BrokerConfig, ConfigError, ConfigSource, KEYS, SetKeyOutcome};
+    use config::broker::{BrokerConfig, ConfigError, ConfigSource, KEYS, SetConfigKeyOutcome};
     const PATH: &str = "spec.broker.config";
     let mut config = BrokerConfig::default();
     let source = || ConfigSource::Flag(PATH);
     for (key, value) in &cluster.broker.config {
         match config.set(source(), key, value) {
-            Ok(SetKeyOutcome::Unknown) => {
+            Ok(SetConfigKeyOutcome::Unknown) => {
                 warnings.push(unknown_key(PATH, key, KEYS.iter().map(|k| k.name)))
             }
             Ok(_) => {}
@@ -296,7 +300,7 @@ fn check_broker_config(
 }
 
 fn check_name_server_config(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
     const PATH: &str = "spec.nameServer.config";
@@ -583,7 +587,7 @@ mod tests {
             )
         };
         let none = parse(&with("{cluster: other}"), None).unwrap();
-        assert_eq!(none.topics, ManifestMetadata::default());
+        assert_eq!(none.topics, ManifestMetadataResources::default());
         assert_eq!(
             none.check_owners(Path::new("a.yaml"))
                 .unwrap_err()
@@ -591,7 +595,7 @@ mod tests {
             "a.yaml: RocketTopic orders: spec.cluster: there is no RocketCluster other in this file, only demo"
         );
         let one = parse(&with("{cluster: demo, queues: 4}"), None).unwrap();
-        assert_ne!(one.topics, ManifestMetadata::default());
+        assert_ne!(one.topics, ManifestMetadataResources::default());
         assert_eq!(
             problem(&with("{cluster: demo, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"

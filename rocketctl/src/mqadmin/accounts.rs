@@ -7,12 +7,12 @@ use protocol::body::DataVersion;
 use protocol::{RemotingCommand, json as wire, request_code};
 use serde_json::json;
 
-use super::java::{self, MqadminTable, TableLayout};
-use super::{BROKER, CommandContext, MqadminCommand, OptionSpec, required, value};
+use super::java::{self, MqadminTable, MqadminTableLayout};
+use super::{BROKER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, required, value};
 
 /// Each broker has files of its own, so slaves get the change, too.
-const CLUSTER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
-const ACCOUNT: OptionSpec = required('a', "accessKey", "Name of the account");
+const CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const ACCOUNT: MqadminOptionSpec = required('a', "accessKey", "Name of the account");
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::action(
@@ -77,7 +77,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     .one_of(&["brokerAddr", "clusterName"]),
 ];
 
-const VERSIONS: TableLayout = TableLayout {
+const VERSIONS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-16s  %-22s  %-22s  %-20s  %-22s  %-22s",
     row: "%-16s  %-22s  %-22s  %-20s  %-22s  %-22s",
     columns: &[
@@ -91,7 +91,7 @@ const VERSIONS: TableLayout = TableLayout {
 };
 
 /// The broker of the option, or all brokers of the cluster.
-pub(super) async fn brokers(call: &CommandContext) -> Result<Vec<String>> {
+pub(super) async fn brokers(call: &MqadminCommandContext) -> Result<Vec<String>> {
     if let Some(address) = call.get("brokerAddr") {
         return Ok(vec![address.to_owned()]);
     }
@@ -112,7 +112,7 @@ pub(super) async fn brokers(call: &CommandContext) -> Result<Vec<String>> {
 
 /// Sends a request to each broker, and tells each success.
 async fn for_each_broker(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     request: RemotingCommand,
     done: &str,
 ) -> Result<()> {
@@ -123,7 +123,7 @@ async fn for_each_broker(
     Ok(())
 }
 
-async fn update(call: CommandContext) -> Result<()> {
+async fn update(call: MqadminCommandContext) -> Result<()> {
     let list = |name: &str| {
         call.get(name)
             .map(|text| text.split(',').map(str::trim))
@@ -144,7 +144,7 @@ async fn update(call: CommandContext) -> Result<()> {
     for_each_broker(&call, request, "create or update plain access config").await
 }
 
-async fn delete(call: CommandContext) -> Result<()> {
+async fn delete(call: MqadminCommandContext) -> Result<()> {
     let key = call.require("accessKey");
     let request = RemotingCommand::request(request_code::DELETE_ACL_CONFIG);
     let request = request.with_ext("accessKey", key);
@@ -153,7 +153,7 @@ async fn delete(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_white_list(call: CommandContext) -> Result<()> {
+async fn update_white_list(call: MqadminCommandContext) -> Result<()> {
     let request = RemotingCommand::request(request_code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG)
         .with_ext(
             "globalWhiteAddrs",
@@ -166,7 +166,7 @@ async fn update_white_list(call: CommandContext) -> Result<()> {
     for_each_broker(&call, request, "update global white remote addresses").await
 }
 
-async fn versions(call: CommandContext) -> Result<()> {
+async fn versions(call: MqadminCommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&VERSIONS);
     for address in brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_ACL_INFO);

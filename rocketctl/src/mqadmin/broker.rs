@@ -10,11 +10,13 @@ use protocol::constants::MASTER_ID;
 use protocol::{RemotingCommand, request_code};
 use serde_json::{Value, json};
 
-use super::java::{self, MqadminTable, TableLayout};
+use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::topic::{groups_of, is_retry_or_dlq};
-use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, flag, repeat, required, value};
+use super::{
+    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, flag, repeat, required, value,
+};
 
-const ANY_CLUSTER: super::OptionSpec = value(
+const ANY_CLUSTER: super::MqadminOptionSpec = value(
     'c',
     "cluster",
     "Every master of this cluster (default: of all)",
@@ -58,19 +60,19 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "cleanExpiredCQ",
         "Deletes queue files whose messages are gone",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, CleanupTarget::ConsumeQueues)),
+        |call| Box::pin(clean(call, MqadminCleanupTarget::ConsumeQueues)),
     ),
     MqadminCommand::action(
         "cleanUnusedTopic",
         "Deletes queue files of topics that are gone",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, CleanupTarget::Topics)),
+        |call| Box::pin(clean(call, MqadminCleanupTarget::Topics)),
     ),
     MqadminCommand::action(
         "deleteExpiredCommitLog",
         "Deletes log files that are older than they have to be, now",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, CleanupTarget::CommitLog)),
+        |call| Box::pin(clean(call, MqadminCleanupTarget::CommitLog)),
     ),
     MqadminCommand::query(
         "brokerConsumeStats",
@@ -148,7 +150,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 
 /// The brokers of a cluster: the address of each master with the addresses of its slaves.
 async fn groups(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     cluster: &str,
 ) -> Result<Vec<(Option<String>, Vec<String>)>> {
     // This is an error if the cluster does not exist.
@@ -166,7 +168,7 @@ async fn groups(
         .collect())
 }
 
-async fn status(call: CommandContext) -> Result<()> {
+async fn status(call: MqadminCommandContext) -> Result<()> {
     let mut all = BTreeMap::new();
     if let Some(address) = call.get("brokerAddr") {
         all.insert(
@@ -194,7 +196,7 @@ async fn status(call: CommandContext) -> Result<()> {
 }
 
 /// The brokers that a command names, each with the title that Apache's tool gives it.
-async fn titled_brokers(call: &CommandContext) -> Result<Vec<(String, String)>> {
+async fn titled_brokers(call: &MqadminCommandContext) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     if let Some(address) = call.get("brokerAddr") {
         all.push((address.to_owned(), address.to_owned()));
@@ -215,7 +217,7 @@ async fn titled_brokers(call: &CommandContext) -> Result<Vec<(String, String)>> 
     Ok(all)
 }
 
-async fn config(call: CommandContext) -> Result<()> {
+async fn config(call: MqadminCommandContext) -> Result<()> {
     let mut found = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let values = call.admin.broker_config(&address).await?.values;
@@ -236,7 +238,7 @@ async fn config(call: CommandContext) -> Result<()> {
     })
 }
 
-async fn update(call: CommandContext) -> Result<()> {
+async fn update(call: MqadminCommandContext) -> Result<()> {
     let changes = BTreeMap::from([(
         call.require("key").to_owned(),
         call.require("value").to_owned(),
@@ -261,7 +263,7 @@ async fn update(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn cold_reads(call: CommandContext) -> Result<()> {
+async fn cold_reads(call: MqadminCommandContext) -> Result<()> {
     let mut found = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
@@ -295,7 +297,7 @@ async fn cold_reads(call: CommandContext) -> Result<()> {
     })
 }
 
-async fn set_cold_reads(call: CommandContext) -> Result<()> {
+async fn set_cold_reads(call: MqadminCommandContext) -> Result<()> {
     let threshold: i64 = call.number("threshold")?.unwrap_or(0);
     let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
@@ -307,7 +309,7 @@ async fn set_cold_reads(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn remove_cold_reads(call: CommandContext) -> Result<()> {
+async fn remove_cold_reads(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
         let request = RemotingCommand::request(request_code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG);
@@ -318,7 +320,7 @@ async fn remove_cold_reads(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn set_read_ahead(call: CommandContext) -> Result<()> {
+async fn set_read_ahead(call: MqadminCommandContext) -> Result<()> {
     let mode = call.require("commitLogReadAheadMode");
     if !matches!(mode, "0" | "1") {
         bail!("--commitLogReadAheadMode {mode}: expected 0 (read ahead) or 1 (do not)");
@@ -337,13 +339,13 @@ async fn set_read_ahead(call: CommandContext) -> Result<()> {
 }
 
 #[derive(Clone, Copy)]
-enum CleanupTarget {
+enum MqadminCleanupTarget {
     ConsumeQueues,
     Topics,
     CommitLog,
 }
 
-async fn clean(call: CommandContext, work: CleanupTarget) -> Result<()> {
+async fn clean(call: MqadminCommandContext, work: MqadminCleanupTarget) -> Result<()> {
     let addresses = match call.get("brokerAddr") {
         Some(address) => vec![address.to_owned()],
         None => call
@@ -355,18 +357,20 @@ async fn clean(call: CommandContext, work: CleanupTarget) -> Result<()> {
     };
     for address in addresses {
         match work {
-            CleanupTarget::ConsumeQueues => {
+            MqadminCleanupTarget::ConsumeQueues => {
                 call.admin.clean_expired_consume_queue(&address).await?
             }
-            CleanupTarget::Topics => call.admin.clean_unused_topic(&address).await?,
-            CleanupTarget::CommitLog => call.admin.delete_expired_commit_log(&address).await?,
+            MqadminCleanupTarget::Topics => call.admin.clean_unused_topic(&address).await?,
+            MqadminCleanupTarget::CommitLog => {
+                call.admin.delete_expired_commit_log(&address).await?
+            }
         }
     }
     say!("success");
     Ok(())
 }
 
-const PROGRESS: TableLayout = TableLayout {
+const PROGRESS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-64s  %-64s  %-32s  %-4s  %-20s  %-20s  %-20s  %s",
     row: "%-64.64s  %-64s  %-32.32s  %-4d  %-20d  %-20d  %-20d  %s",
     columns: &[
@@ -381,7 +385,7 @@ const PROGRESS: TableLayout = TableLayout {
     ],
 };
 
-async fn consume_stats(call: CommandContext) -> Result<()> {
+async fn consume_stats(call: MqadminCommandContext) -> Result<()> {
     let level: i64 = call.number("level")?.unwrap_or(0);
     let patience = Duration::from_millis(call.number("timeoutMillis")?.unwrap_or(50_000));
     let admin = call.admin.clone().with_timeout(patience);
@@ -415,7 +419,7 @@ async fn consume_stats(call: CommandContext) -> Result<()> {
     })
 }
 
-const RATES: TableLayout = TableLayout {
+const RATES: MqadminTableLayout = MqadminTableLayout {
     heading: "%-64s  %-64s %12s %11s %11s %14s %14s",
     row: "%-64.64s  %-64.64s %12s %11.2f %11.2f %14s %14s",
     columns: &[
@@ -430,7 +434,12 @@ const RATES: TableLayout = TableLayout {
 };
 
 /// The messages per second, and the messages of the last day, from all masters.
-async fn rate(call: &CommandContext, masters: &[String], name: &str, key: &str) -> (f64, i64) {
+async fn rate(
+    call: &MqadminCommandContext,
+    masters: &[String],
+    name: &str,
+    key: &str,
+) -> (f64, i64) {
     let (mut tps, mut day) = (0.0, 0);
     for address in masters {
         // A broker that had no such message refuses the request.
@@ -444,7 +453,7 @@ async fn rate(call: &CommandContext, masters: &[String], name: &str, key: &str) 
     (tps, day)
 }
 
-async fn stats_all(call: CommandContext) -> Result<()> {
+async fn stats_all(call: MqadminCommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&RATES);
     let (only, active) = (call.get("topic"), call.has("activeTopic"));
     let topics = call.admin.topic_list().await?.topic_list;
@@ -510,7 +519,7 @@ async fn stats_all(call: CommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-const SLAVES: TableLayout = TableLayout {
+const SLAVES: MqadminTableLayout = MqadminTableLayout {
     heading: "%-32s  %-16s %16s %16s %16s %16s",
     row: "%-32s  %-16d %16d %16.2f %16s %16d",
     columns: &[
@@ -561,7 +570,7 @@ fn show_slave(found: &HARuntimeInfo) {
     say!("#MasterFlushOffset\t{}", slave.master_flush_offset);
 }
 
-async fn replication(call: CommandContext) -> Result<()> {
+async fn replication(call: MqadminCommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let mut all = BTreeMap::new();
         for address in call.masters("brokerAddr", "clusterName").await? {
@@ -586,7 +595,7 @@ async fn replication(call: CommandContext) -> Result<()> {
 }
 
 /// The address of a master that has the topic.
-pub(super) async fn master_of(call: &CommandContext, topic: &str) -> Result<String> {
+pub(super) async fn master_of(call: &MqadminCommandContext, topic: &str) -> Result<String> {
     let route = call.admin.require_route(topic).await?;
     let masters = route
         .broker_datas

@@ -9,9 +9,9 @@ use futures::future::join_all;
 use protocol::body::ClusterInfo;
 use serde_json::json;
 
-use super::java::{self, MqadminTable, TableLayout};
+use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::produce::{MqadminProducer, filled};
-use super::{CommandContext, MqadminCommand, flag, repeat, value};
+use super::{MqadminCommand, MqadminCommandContext, flag, repeat, value};
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::query(
@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-const LOAD: TableLayout = TableLayout {
+const LOAD: MqadminTableLayout = MqadminTableLayout {
     heading: "%-22s  %-22s  %-4s  %-22s %-16s  %16s  %30s  %-22s  %-11s  %-12s  %-8s  %-10s",
     row: "%-22s  %-22s  %-4s  %-22s %-16s  %16s  %30s  %-22s  %11s  %-12s  %-8s  %10s",
     columns: &[
@@ -62,7 +62,7 @@ const LOAD: TableLayout = TableLayout {
     ],
 };
 
-const TOTALS: TableLayout = TableLayout {
+const TOTALS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-16s  %-32s %14s %14s %14s %14s",
     row: "%-16s  %-32s %14d %14d %14d %14d",
     columns: &[
@@ -145,7 +145,7 @@ fn members(info: &ClusterInfo, only: Option<&str>) -> Result<Vec<(String, String
     Ok(members)
 }
 
-async fn list(call: CommandContext) -> Result<()> {
+async fn list(call: MqadminCommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let info = call.admin.cluster_info().await?;
         let members = members(&info, call.get("clusterName"))?;
@@ -200,7 +200,7 @@ async fn list(call: CommandContext) -> Result<()> {
     .await
 }
 
-async fn round_trips(call: CommandContext) -> Result<()> {
+async fn round_trips(call: MqadminCommandContext) -> Result<()> {
     let amount = call.number("amount")?.unwrap_or(100_u32);
     let size = call.number("size")?.unwrap_or(128);
     let log = call.parse_bool("print").unwrap_or(false);

@@ -12,15 +12,15 @@ use protocol::body::{
 use protocol::{LanguageCode, version_name};
 use serde_json::{Value, json};
 
-use super::java::{self, MqadminTable, TableLayout};
+use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::topic::read_list;
 use super::{
-    BROKER, CLUSTER, CommandContext, MqadminCommand, OptionKind, ROUTE_OF, flag, opt, repeat,
-    required, value,
+    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, MqadminOptionKind, ROUTE_OF, flag, opt,
+    repeat, required, value,
 };
 
-const GROUP: super::OptionSpec = required('g', "consumerGroup", "Consumer group");
-const GROUP_NAME: super::OptionSpec = required('g', "groupName", "Consumer group");
+const GROUP: super::MqadminOptionSpec = required('g', "consumerGroup", "Consumer group");
+const GROUP_NAME: super::MqadminOptionSpec = required('g', "groupName", "Consumer group");
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::action(
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             opt(
                 None,
                 "attributes",
-                OptionKind::Value,
+                MqadminOptionKind::Value,
                 "Changes of attributes, +a=b,-c",
             ),
         ],
@@ -228,7 +228,7 @@ fn retry_policy(policy: &Value) -> String {
     )
 }
 
-async fn update(call: CommandContext) -> Result<()> {
+async fn update(call: MqadminCommandContext) -> Result<()> {
     let defaults = SubscriptionGroupConfig::new(call.require("groupName"));
     let mut group = SubscriptionGroupConfig {
         consume_broadcast_enable: call.parse_bool("consumeBroadcastEnable").unwrap_or(false),
@@ -277,7 +277,7 @@ async fn update(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn set_mode(call: CommandContext) -> Result<()> {
+async fn set_mode(call: MqadminCommandContext) -> Result<()> {
     let mode = SetMessageRequestModeRequestBody {
         topic: call.require("topicName").to_owned(),
         consumer_group: call.require("groupName").to_owned(),
@@ -298,7 +298,7 @@ async fn set_mode(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_list(call: CommandContext) -> Result<()> {
+async fn update_list(call: MqadminCommandContext) -> Result<()> {
     let groups = SubscriptionGroupList {
         group_config_list: read_list(call.require("filename"))?,
     };
@@ -311,7 +311,7 @@ async fn update_list(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: CommandContext) -> Result<()> {
+async fn delete(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("groupName");
     let offsets = call.parse_bool("removeOffset").unwrap_or(false);
     for address in call.masters("brokerAddr", "clusterName").await? {
@@ -340,7 +340,7 @@ async fn delete(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn config(call: CommandContext) -> Result<()> {
+async fn config(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("groupName");
     let info = call.admin.cluster_info().await?;
     let mut found = BTreeMap::new();
@@ -373,7 +373,7 @@ async fn config(call: CommandContext) -> Result<()> {
     })
 }
 
-const QUEUES: TableLayout = TableLayout {
+const QUEUES: MqadminTableLayout = MqadminTableLayout {
     heading: "%-64s  %-32s  %-4s  %-20s  %-20s  %-20s %-20s%s",
     row: "%-64.64s  %-32.32s  %-4d  %-20d  %-20d  %-20d %-20d %s",
     columns: &[
@@ -388,7 +388,7 @@ const QUEUES: TableLayout = TableLayout {
     ],
 };
 
-const QUEUES_WITH_CLIENTS: TableLayout = TableLayout {
+const QUEUES_WITH_CLIENTS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-64s  %-32s  %-4s  %-20s  %-20s  %-20s %-20s %-20s%s",
     row: "%-64.64s  %-32.32s  %-4d  %-20d  %-20d  %-20s %-20d %-20d %s",
     columns: &[
@@ -404,7 +404,7 @@ const QUEUES_WITH_CLIENTS: TableLayout = TableLayout {
     ],
 };
 
-const GROUPS: TableLayout = TableLayout {
+const GROUPS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-64s  %-6s  %-24s %-5s  %-14s  %-7s  %s",
     row: "%-64.64s  %-6d  %-24s %-5s  %-14s  %-7d  %d",
     columns: &[
@@ -420,7 +420,7 @@ const GROUPS: TableLayout = TableLayout {
 
 /// The offsets of a group. This is an error if no broker knows the group.
 pub(super) async fn consume_stats(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     group: &str,
     topic: Option<&str>,
 ) -> Result<ConsumeStats> {
@@ -437,7 +437,7 @@ pub(super) async fn consume_stats(
     Ok(found)
 }
 
-async fn progress(call: CommandContext) -> Result<()> {
+async fn progress(call: MqadminCommandContext) -> Result<()> {
     let Some(group) = call.get("groupName") else {
         return groups(call).await;
     };
@@ -503,7 +503,7 @@ async fn progress(call: CommandContext) -> Result<()> {
 
 /// The address of the consumer of each queue.
 async fn queue_owners(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     group: &str,
 ) -> Result<BTreeMap<MessageQueue, String>> {
     let mut readers = BTreeMap::new();
@@ -524,7 +524,7 @@ async fn queue_owners(
     Ok(readers)
 }
 
-async fn groups(call: CommandContext) -> Result<()> {
+async fn groups(call: MqadminCommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&GROUPS);
     for topic in call.admin.topic_list().await?.topic_list {
         let Some(group) = topic.strip_prefix("%RETRY%") else {
@@ -571,7 +571,10 @@ async fn groups(call: CommandContext) -> Result<()> {
 
 /// The connected consumers of a group. One broker is enough, because every consumer is connected to
 /// all brokers that have the group's retry topic.
-pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<ConsumerConnection> {
+pub(super) async fn connection(
+    call: &MqadminCommandContext,
+    group: &str,
+) -> Result<ConsumerConnection> {
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
@@ -599,7 +602,7 @@ pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<Con
 /// The report of a consumer about itself. Any broker that the consumer is connected to can forward
 /// the request.
 pub(super) async fn running_info(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     group: &str,
     client: &str,
     jstack: bool,
@@ -772,7 +775,7 @@ fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<
     lines.collect()
 }
 
-async fn status(call: CommandContext) -> Result<()> {
+async fn status(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("consumerGroup");
     let jstack = call.has("jstack");
     if let Some(client) = call.get("clientId") {
@@ -842,7 +845,7 @@ async fn status(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-const CONSUMERS: TableLayout = TableLayout {
+const CONSUMERS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-36s %-22s %-10s %s",
     row: "%-36s %-22s %-10s %s",
     columns: &[
@@ -866,7 +869,7 @@ fn language(language: LanguageCode) -> Value {
     json!(language)
 }
 
-async fn consumers(call: CommandContext) -> Result<()> {
+async fn consumers(call: MqadminCommandContext) -> Result<()> {
     let found = connection(&call, call.require("consumerGroup")).await?;
     let mut listing = MqadminTable::new(&CONSUMERS);
     found
@@ -886,7 +889,7 @@ async fn consumers(call: CommandContext) -> Result<()> {
     })
 }
 
-const PRODUCERS: TableLayout = TableLayout {
+const PRODUCERS: MqadminTableLayout = MqadminTableLayout {
     heading: "",
     row: "%04d  %-32s %-22s %-8s %s",
     columns: &[
@@ -898,7 +901,7 @@ const PRODUCERS: TableLayout = TableLayout {
     ],
 };
 
-async fn producers(call: CommandContext) -> Result<()> {
+async fn producers(call: MqadminCommandContext) -> Result<()> {
     let (group, topic) = (call.require("producerGroup"), call.require("topic"));
     let route = call.admin.require_route(topic).await?;
     let mut listing = MqadminTable::new(&PRODUCERS);
@@ -923,7 +926,7 @@ async fn producers(call: CommandContext) -> Result<()> {
     bail!("no producer of the group {group} is connected to a broker of {topic}")
 }
 
-async fn all_producers(call: CommandContext) -> Result<()> {
+async fn all_producers(call: MqadminCommandContext) -> Result<()> {
     let found = call.admin.producers(call.require("broker")).await?;
     call.output.show(&found, || {
         for (group, members) in &found.data {
@@ -945,7 +948,7 @@ async fn all_producers(call: CommandContext) -> Result<()> {
 }
 
 /// Apache's tool writes the same information to its log file.
-async fn monitor(call: CommandContext) -> Result<()> {
+async fn monitor(call: MqadminCommandContext) -> Result<()> {
     const INTERVAL: Duration = Duration::from_secs(60);
     repeat(Some(INTERVAL.as_secs()), async || {
         for topic in call.admin.topic_list().await?.topic_list {

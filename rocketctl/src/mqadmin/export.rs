@@ -10,14 +10,14 @@ use protocol::version_name;
 use serde_json::{Value, json};
 
 use super::topic::is_retry_or_dlq;
-use super::{CommandContext, MqadminCommand, flag, java, required, value};
+use super::{MqadminCommand, MqadminCommandContext, flag, java, required, value};
 
-const EXPORT_DIR: super::OptionSpec = value(
+const EXPORT_DIR: super::MqadminOptionSpec = value(
     'f',
     "filePath",
     "Directory of the file (default: /tmp/rocketmq/export)",
 );
-const CLUSTER: super::OptionSpec = required('c', "clusterName", "Cluster");
+const CLUSTER: super::MqadminOptionSpec = required('c', "clusterName", "Cluster");
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::action(
@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-fn write(call: &CommandContext, name: &str, value: &Value) -> Result<()> {
+fn write(call: &MqadminCommandContext, name: &str, value: &Value) -> Result<()> {
     let directory = call.get("filePath").unwrap_or("/tmp/rocketmq/export");
     let path = format!("{directory}/{name}.json");
     std::fs::create_dir_all(directory)
@@ -67,7 +67,7 @@ fn write(call: &CommandContext, name: &str, value: &Value) -> Result<()> {
 }
 
 async fn topics(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     address: &str,
     special: bool,
 ) -> Result<BTreeMap<String, TopicConfig>> {
@@ -82,7 +82,7 @@ async fn topics(
 }
 
 async fn groups(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     address: &str,
 ) -> Result<BTreeMap<String, SubscriptionGroupConfig>> {
     let mut found = call
@@ -94,7 +94,7 @@ async fn groups(
     Ok(found)
 }
 
-async fn metadata(call: CommandContext) -> Result<()> {
+async fn metadata(call: MqadminCommandContext) -> Result<()> {
     let special = call.has("specialTopic");
     let (only_topics, only_groups) = (call.has("topic"), call.has("subscriptionGroup"));
     if let Some(address) = call.get("brokerAddr") {
@@ -146,7 +146,7 @@ async fn metadata(call: CommandContext) -> Result<()> {
     write(&call, name, &value)
 }
 
-async fn configs(call: CommandContext) -> Result<()> {
+async fn configs(call: MqadminCommandContext) -> Result<()> {
     const KEYS: [&str; 16] = [
         "brokerClusterName",
         "brokerId",
@@ -190,7 +190,7 @@ async fn configs(call: CommandContext) -> Result<()> {
     write(&call, "configs", &value)
 }
 
-async fn metrics(call: CommandContext) -> Result<()> {
+async fn metrics(call: MqadminCommandContext) -> Result<()> {
     let mut report = BTreeMap::new();
     let mut tps: BTreeMap<&str, f64> = BTreeMap::new();
     let mut days: BTreeMap<&str, i64> = BTreeMap::new();

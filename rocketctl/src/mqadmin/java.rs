@@ -57,7 +57,7 @@ fn cell(value: &Value, precision: Option<usize>) -> String {
 
 /// The columns of a [`MqadminTable`]: formats of the heading and of a row, and for each column its
 /// title and its name in JSON.
-pub(super) struct TableLayout {
+pub(super) struct MqadminTableLayout {
     pub(super) heading: &'static str,
     pub(super) row: &'static str,
     pub(super) columns: &'static [(&'static str, &'static str)],
@@ -65,12 +65,12 @@ pub(super) struct TableLayout {
 
 /// Rows with a heading. In JSON they are an array of objects.
 pub(super) struct MqadminTable {
-    layout: &'static TableLayout,
+    layout: &'static MqadminTableLayout,
     rows: Vec<Vec<Value>>,
 }
 
 impl MqadminTable {
-    pub(super) fn new(layout: &'static TableLayout) -> Self {
+    pub(super) fn new(layout: &'static MqadminTableLayout) -> Self {
         Self {
             layout,
             rows: Vec::new(),

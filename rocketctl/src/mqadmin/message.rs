@@ -10,25 +10,27 @@ use protocol::message::property;
 use serde_json::{Value, json};
 
 use super::consumer::{connection, running_info};
-use super::java::{self, MqadminTable, TableLayout};
+use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::produce::MqadminProducer;
 use super::topic::groups_of;
-use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, broker, flag, required, value};
+use super::{
+    MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, broker, flag, required, value,
+};
 use crate::admin::message::value as as_json;
 use crate::message::shown_body;
 
-const BEGIN: super::OptionSpec = value(
+const BEGIN: super::MqadminOptionSpec = value(
     'b',
     "beginTimestamp",
     "Only what was stored since, in milliseconds or as yyyy-MM-dd#HH:mm:ss:SSS",
 );
-const END: super::OptionSpec = value(
+const END: super::MqadminOptionSpec = value(
     'e',
     "endTimestamp",
     "Only what was stored before, in the same forms",
 );
-const TAGS: super::OptionSpec = value('s', "subExpression", "Only these tags, TagA || TagB");
-const CHARSET: super::OptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
+const TAGS: super::MqadminOptionSpec = value('s', "subExpression", "Only these tags, TagA || TagB");
+const CHARSET: super::MqadminOptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
 /// The number of messages per pull request.
 const BATCH: i32 = 32;
 /// Several messages can have the same unique id, because retries keep it.
@@ -192,7 +194,7 @@ fn named<'a>(message: &'a MessageExt, name: &str) -> &'a str {
 /// The state of a message for one group, and the reason if the state is unknown (upstream:
 /// `messageTrackDetail`).
 async fn track(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     route: &TopicRouteData,
     message: &MessageExt,
     group: &str,
@@ -223,17 +225,17 @@ async fn track(
 }
 
 /// The optional lines when a message is printed.
-struct MessageDetails {
+struct MessagePrintOptions {
     /// `queryMsgByUniqueKey` does not print the offset id.
     offset_id: bool,
     body: bool,
 }
 
 async fn show(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     route: &TopicRouteData,
     found: &[MessageExt],
-    details: MessageDetails,
+    details: MessagePrintOptions,
 ) -> Result<()> {
     let mut values = Vec::new();
     for message in found {
@@ -256,7 +258,7 @@ async fn show(
     })
 }
 
-impl MessageDetails {
+impl MessagePrintOptions {
     fn print(&self, m: &MessageExt, tracks: &[Value]) {
         let bracketed = |name| format!("[{}]", named(m, name));
         let rows = [
@@ -317,7 +319,7 @@ fn body_file(message: &MessageExt) -> Result<String> {
     Ok(path)
 }
 
-fn wants_body(call: &CommandContext) -> Result<bool> {
+fn wants_body(call: &MqadminCommandContext) -> Result<bool> {
     utf8(call.get("bodyFormat"))?;
     Ok(call.get("bodyFormat").is_some())
 }
@@ -334,13 +336,13 @@ fn utf8(charset: Option<&str>) -> Result<()> {
 }
 
 /// The route of the topic, or of the topic that `--cluster` names instead.
-async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
+async fn route_for(call: &MqadminCommandContext, topic: &str) -> Result<TopicRouteData> {
     let other = call.matches.try_get_one::<String>("cluster").ok().flatten();
     let routed = other.map_or(topic, |other| other.trim());
     Ok(call.admin.require_route(routed).await?)
 }
 
-async fn by_id(call: CommandContext) -> Result<()> {
+async fn by_id(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
     let body = wants_body(&call)?;
@@ -372,7 +374,7 @@ async fn by_id(call: CommandContext) -> Result<()> {
         }
         return Ok(());
     }
-    let details = MessageDetails {
+    let details = MessagePrintOptions {
         offset_id: true,
         body,
     };
@@ -382,7 +384,7 @@ async fn by_id(call: CommandContext) -> Result<()> {
 /// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do
 /// not change.
 async fn consume_directly(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     route: &TopicRouteData,
     found: &[MessageExt],
     group: &str,
@@ -422,7 +424,7 @@ async fn consume_directly(
     Ok(())
 }
 
-const KEYS: TableLayout = TableLayout {
+const KEYS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-50s %4s %40s",
     row: "%-50s %4d %40d",
     columns: &[
@@ -432,7 +434,7 @@ const KEYS: TableLayout = TableLayout {
     ],
 };
 
-async fn by_key(call: CommandContext) -> Result<()> {
+async fn by_key(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
     let most = call.number("maxNum")?.unwrap_or(64);
@@ -460,7 +462,7 @@ async fn by_key(call: CommandContext) -> Result<()> {
         .show(&values, || crate::output::print(&listing.text()))
 }
 
-fn retain_in_time_range(call: &CommandContext, found: &mut Vec<MessageExt>) -> Result<()> {
+fn retain_in_time_range(call: &MqadminCommandContext, found: &mut Vec<MessageExt>) -> Result<()> {
     let (begin, end) = (call.time("beginTimestamp")?, call.time("endTimestamp")?);
     found.retain(|m| {
         begin.is_none_or(|at| m.store_timestamp >= at)
@@ -469,7 +471,7 @@ fn retain_in_time_range(call: &CommandContext, found: &mut Vec<MessageExt>) -> R
     Ok(())
 }
 
-async fn by_unique_key(call: CommandContext) -> Result<()> {
+async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
     let (topic, id) = (call.require("topic"), call.require("msgId"));
     let route = route_for(&call, topic).await?;
     let mut found = call
@@ -485,14 +487,14 @@ async fn by_unique_key(call: CommandContext) -> Result<()> {
     if let (Some(group), Some(client)) = (call.get("consumerGroup"), call.get("clientId")) {
         return consume_directly(&call, &route, &found[..1], group, client).await;
     }
-    let details = MessageDetails {
+    let details = MessagePrintOptions {
         offset_id: false,
         body: false,
     };
     show(&call, &route, &found, details).await
 }
 
-async fn by_offset(call: CommandContext) -> Result<()> {
+async fn by_offset(call: MqadminCommandContext) -> Result<()> {
     let (topic, name) = (call.require("topic"), call.require("brokerName"));
     let route = call.admin.require_route(topic).await?;
     let queue_id: i32 = call.number("queueId")?.unwrap_or_default();
@@ -506,7 +508,7 @@ async fn by_offset(call: CommandContext) -> Result<()> {
     if found.is_empty() {
         bail!("queue {queue_id} of {topic} on {name} has no message at offset {offset}");
     }
-    let details = MessageDetails {
+    let details = MessagePrintOptions {
         offset_id: true,
         body: wants_body(&call)?,
     };
@@ -515,7 +517,7 @@ async fn by_offset(call: CommandContext) -> Result<()> {
 
 /// One entry of a message trace. Upstream's `TraceDataEncoder` separates its fields by `\u{1}`.
 #[derive(Debug, PartialEq)]
-struct TraceRecord {
+struct MessageTraceRecord {
     produced: bool,
     id: String,
     group: String,
@@ -524,11 +526,11 @@ struct TraceRecord {
     success: bool,
 }
 
-fn parse_trace_records(text: &str) -> Vec<TraceRecord> {
+fn parse_trace_records(text: &str) -> Vec<MessageTraceRecord> {
     let read = |line: &str| {
         let fields: Vec<&str> = line.split('\u{1}').collect();
         let field = |index: usize| fields.get(index).copied().unwrap_or_default();
-        let report = |produced, id, group, at, cost, success| TraceRecord {
+        let report = |produced, id, group, at, cost, success| MessageTraceRecord {
             produced,
             id: field(id).to_owned(),
             group: field(group).to_owned(),
@@ -555,7 +557,7 @@ fn parse_trace_records(text: &str) -> Vec<TraceRecord> {
 
 const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 
-async fn trace(call: CommandContext) -> Result<()> {
+async fn trace(call: MqadminCommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or("RMQ_SYS_TRACE_TOPIC");
     let id = call.require("msgId");
     let route = call.admin.require_route(topic).await?;
@@ -624,15 +626,19 @@ async fn trace(call: CommandContext) -> Result<()> {
 }
 
 /// The part of a queue that a command reads: all of it, or the messages between two times.
-struct QueueRange {
+struct QueueReadRange {
     queue: MessageQueue,
     address: String,
     offset: i64,
     end: i64,
 }
 
-impl QueueRange {
-    async fn new(call: &CommandContext, queue: MessageQueue, address: String) -> Result<Self> {
+impl QueueReadRange {
+    async fn new(
+        call: &MqadminCommandContext,
+        queue: MessageQueue,
+        address: String,
+    ) -> Result<Self> {
         let at = |time| {
             call.admin
                 .search_offset(&address, &queue.topic, queue.queue_id, time)
@@ -663,7 +669,7 @@ impl QueueRange {
 
     async fn pull(
         &mut self,
-        call: &CommandContext,
+        call: &MqadminCommandContext,
         most: i32,
     ) -> Result<(Vec<MessageExt>, &'static str)> {
         let MessageQueue {
@@ -714,7 +720,7 @@ fn line(message: &MessageExt, broker_name: &str, body: bool) -> String {
     )
 }
 
-async fn print(call: CommandContext) -> Result<()> {
+async fn print(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     utf8(call.get("charsetName"))?;
     let body = call.parse_bool("printBody").unwrap_or(true);
@@ -725,7 +731,7 @@ async fn print(call: CommandContext) -> Result<()> {
     let table = call.output == crate::output::OutputFormat::Table;
     let mut all = Vec::new();
     for (queue, address) in read_queues(&route, topic) {
-        let mut range = QueueRange::new(&call, queue, address).await?;
+        let mut range = QueueReadRange::new(&call, queue, address).await?;
         let name = java::queue(&range.queue);
         if table {
             say!(
@@ -772,14 +778,14 @@ async fn print(call: CommandContext) -> Result<()> {
     }
 }
 
-async fn print_queue(call: CommandContext) -> Result<()> {
+async fn print_queue(call: MqadminCommandContext) -> Result<()> {
     let (topic, name) = (call.require("topic"), call.require("brokerName"));
     utf8(call.get("charsetName"))?;
     let route = call.admin.require_route(topic).await?;
     let address = select_broker_addr(&route, name)
         .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
     let queue = MessageQueue::new(topic, name, call.number("queueId")?.unwrap_or_default());
-    let mut range = QueueRange::new(&call, queue, address).await?;
+    let mut range = QueueReadRange::new(&call, queue, address).await?;
     let mut all = Vec::new();
     let mut tags: BTreeMap<String, u64> = BTreeMap::new();
     while range.offset < range.end {
@@ -811,7 +817,7 @@ async fn print_queue(call: CommandContext) -> Result<()> {
     })
 }
 
-async fn consume(call: CommandContext) -> Result<()> {
+async fn consume(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let name = call.get("brokerName");
     let queue_id: Option<i32> = call.number("queueId")?;
@@ -841,7 +847,7 @@ async fn consume(call: CommandContext) -> Result<()> {
         if left <= 0 {
             break;
         }
-        let mut range = QueueRange::new(&call, queue, address).await?;
+        let mut range = QueueReadRange::new(&call, queue, address).await?;
         let queue = java::queue(&range.queue);
         if let Some(offset) = offset {
             if offset > range.end {
@@ -890,7 +896,7 @@ async fn consume(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn entries(call: CommandContext) -> Result<()> {
+async fn entries(call: MqadminCommandContext) -> Result<()> {
     const LINE: &str = "======================================";
     let topic = call.require("topic");
     let address = match call.get("broker") {

@@ -33,18 +33,18 @@ use self::java::MqadminTable;
 use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
-type CommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
+type MqadminCommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
 
 /// A command.
 struct MqadminCommand {
     name: &'static str,
     about: &'static str,
-    options: &'static [OptionSpec],
+    options: &'static [MqadminOptionSpec],
     /// One of these options is required.
     one_of: &'static [&'static str],
     /// The command has a result that `--output json` can show.
     shows: bool,
-    run: fn(CommandContext) -> CommandFuture,
+    run: fn(MqadminCommandContext) -> MqadminCommandFuture,
 }
 
 impl MqadminCommand {
@@ -52,8 +52,8 @@ impl MqadminCommand {
     const fn action(
         name: &'static str,
         about: &'static str,
-        options: &'static [OptionSpec],
-        run: fn(CommandContext) -> CommandFuture,
+        options: &'static [MqadminOptionSpec],
+        run: fn(MqadminCommandContext) -> MqadminCommandFuture,
     ) -> Self {
         Self {
             name,
@@ -69,8 +69,8 @@ impl MqadminCommand {
     const fn query(
         name: &'static str,
         about: &'static str,
-        options: &'static [OptionSpec],
-        run: fn(CommandContext) -> CommandFuture,
+        options: &'static [MqadminOptionSpec],
+        run: fn(MqadminCommandContext) -> MqadminCommandFuture,
     ) -> Self {
         Self {
             shows: true,
@@ -85,40 +85,40 @@ impl MqadminCommand {
 }
 
 /// An option with the same names as in Apache's tool.
-struct OptionSpec {
+struct MqadminOptionSpec {
     short: Option<char>,
     long: &'static str,
-    takes: OptionKind,
+    takes: MqadminOptionKind,
     help: &'static str,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum OptionKind {
+enum MqadminOptionKind {
     Nothing,
     Value,
     /// The option is required and has a value.
     Needed,
 }
 
-const fn flag(short: char, long: &'static str, help: &'static str) -> OptionSpec {
-    opt(Some(short), long, OptionKind::Nothing, help)
+const fn flag(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
+    opt(Some(short), long, MqadminOptionKind::Nothing, help)
 }
 
-const fn value(short: char, long: &'static str, help: &'static str) -> OptionSpec {
-    opt(Some(short), long, OptionKind::Value, help)
+const fn value(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
+    opt(Some(short), long, MqadminOptionKind::Value, help)
 }
 
-const fn required(short: char, long: &'static str, help: &'static str) -> OptionSpec {
-    opt(Some(short), long, OptionKind::Needed, help)
+const fn required(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
+    opt(Some(short), long, MqadminOptionKind::Needed, help)
 }
 
 const fn opt(
     short: Option<char>,
     long: &'static str,
-    takes: OptionKind,
+    takes: MqadminOptionKind,
     help: &'static str,
-) -> OptionSpec {
-    OptionSpec {
+) -> MqadminOptionSpec {
+    MqadminOptionSpec {
         short,
         long,
         takes,
@@ -126,11 +126,11 @@ const fn opt(
     }
 }
 
-const BROKER: OptionSpec = value('b', "brokerAddr", "Broker address, host:port");
-const CLUSTER: OptionSpec = value('c', "clusterName", "Every master of this cluster");
-const TOPIC: OptionSpec = required('t', "topic", "Topic name");
+const BROKER: MqadminOptionSpec = value('b', "brokerAddr", "Broker address, host:port");
+const CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every master of this cluster");
+const TOPIC: MqadminOptionSpec = required('t', "topic", "Topic name");
 /// Light queues (of rocketmq-mqtt) have no route; commands use the route of another topic.
-const ROUTE_OF: OptionSpec = value(
+const ROUTE_OF: MqadminOptionSpec = value(
     'c',
     "cluster",
     "Another topic, or the cluster's name, whose route is taken",
@@ -193,13 +193,13 @@ fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
 }
 
 /// The options of a call, and the client that sends its requests.
-struct CommandContext {
+struct MqadminCommandContext {
     matches: ArgMatches,
     admin: AdminClient,
     output: OutputFormat,
 }
 
-impl CommandContext {
+impl MqadminCommandContext {
     /// The value of an option without surrounding blanks.
     fn get(&self, long: &str) -> Option<&str> {
         self.matches.get_one::<String>(long).map(|v| v.trim())
@@ -301,9 +301,9 @@ fn subcommand(command: &MqadminCommand) -> clap::Command {
             arg = arg.short(short);
         }
         parser = parser.arg(match option.takes {
-            OptionKind::Nothing => arg.action(ArgAction::SetTrue),
+            MqadminOptionKind::Nothing => arg.action(ArgAction::SetTrue),
             takes => arg
-                .required(takes == OptionKind::Needed)
+                .required(takes == MqadminOptionKind::Needed)
                 .value_name("VALUE")
                 .allow_hyphen_values(true),
         });
@@ -343,13 +343,13 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
 }
 
 /// A valid command line.
-pub(crate) struct ParsedCommand {
+pub(crate) struct ParsedMqadminCommand {
     command: &'static MqadminCommand,
     matches: ArgMatches,
 }
 
 /// Parses `args`, which begin with the program's name.
-pub(crate) fn parse(args: &[OsString]) -> Result<ParsedCommand, clap::Error> {
+pub(crate) fn parse(args: &[OsString]) -> Result<ParsedMqadminCommand, clap::Error> {
     let args = normalize_args(args);
     let left_out = args.get(1).and_then(|name| name.to_str()).and_then(|name| {
         let (why, _) = UNSUPPORTED_COMMANDS
@@ -364,13 +364,13 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ParsedCommand, clap::Error> {
     found
         .and_then(|(name, matches)| {
             let command = commands().find(|command| command.name == name)?;
-            Some(ParsedCommand { command, matches })
+            Some(ParsedMqadminCommand { command, matches })
         })
         .ok_or_else(|| clap::Error::new(ErrorKind::MissingSubcommand))
 }
 
-pub(crate) fn run(line: ParsedCommand) -> Result<()> {
-    let ParsedCommand { command, matches } = line;
+pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
+    let ParsedMqadminCommand { command, matches } = line;
     let global = GlobalArgs::from_arg_matches(&matches)?;
     crate::client::connect_as(global.identity()?);
     // Commands for a single broker do not need a name server.
@@ -385,7 +385,7 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
         let name_servers = name_servers.as_deref().unwrap_or_default();
         let config = crate::client::client(broker.map_or(name_servers, |address| address.trim()));
         let admin = AdminClient::new(RemotingClient::new(config), name_servers);
-        (command.run)(CommandContext {
+        (command.run)(MqadminCommandContext {
             matches,
             admin,
             output,
@@ -408,7 +408,7 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<ParsedCommand, clap::Error> {
+    fn parsed(text: &str) -> Result<ParsedMqadminCommand, clap::Error> {
         let args: Vec<OsString> = text.split(' ').map(Into::into).collect();
         parse(&args)
     }

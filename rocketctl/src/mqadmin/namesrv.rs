@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use serde_json::json;
 
-use super::{CommandContext, MqadminCommand, java, required};
+use super::{MqadminCommand, MqadminCommandContext, java, required};
 
-const NAMESPACE: super::OptionSpec = required('s', "namespace", "Namespace");
-const KEY: super::OptionSpec = required('k', "key", "Key");
-const BROKER_NAME: super::OptionSpec =
+const NAMESPACE: super::MqadminOptionSpec = required('s', "namespace", "Namespace");
+const KEY: super::MqadminOptionSpec = required('k', "key", "Key");
+const BROKER_NAME: super::MqadminOptionSpec =
     required('b', "brokerName", "Broker name, as clusterList shows it");
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
@@ -51,7 +51,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-async fn put(call: CommandContext) -> Result<()> {
+async fn put(call: MqadminCommandContext) -> Result<()> {
     call.admin
         .put_kv(
             call.require("namespace"),
@@ -63,7 +63,7 @@ async fn put(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: CommandContext) -> Result<()> {
+async fn delete(call: MqadminCommandContext) -> Result<()> {
     call.admin
         .delete_kv(call.require("namespace"), call.require("key"))
         .await?;
@@ -72,12 +72,12 @@ async fn delete(call: CommandContext) -> Result<()> {
 }
 
 /// The addresses of all name servers.
-async fn name_servers(call: &CommandContext) -> Result<Vec<String>> {
+async fn name_servers(call: &MqadminCommandContext) -> Result<Vec<String>> {
     let all = call.admin.name_server_addresses().await?;
     Ok(all.iter().map(ToString::to_string).collect())
 }
 
-async fn write_perm(call: CommandContext, writable: bool) -> Result<()> {
+async fn write_perm(call: MqadminCommandContext, writable: bool) -> Result<()> {
     let broker = call.require("brokerName");
     let verb = if writable { "add" } else { "wipe" };
     let mut failed = 0;
@@ -103,7 +103,7 @@ async fn write_perm(call: CommandContext, writable: bool) -> Result<()> {
     Ok(())
 }
 
-async fn config(call: CommandContext) -> Result<()> {
+async fn config(call: MqadminCommandContext) -> Result<()> {
     let mut all = BTreeMap::new();
     for address in name_servers(&call).await? {
         let values = call.admin.name_server_config(&address).await?;
@@ -122,7 +122,7 @@ async fn config(call: CommandContext) -> Result<()> {
     })
 }
 
-async fn update(call: CommandContext) -> Result<()> {
+async fn update(call: MqadminCommandContext) -> Result<()> {
     let (key, value) = (call.require("key"), call.require("value"));
     let changes = BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let all = name_servers(&call).await?;

@@ -5,11 +5,11 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 
 use super::consumer::consume_stats;
-use super::java::{self, MqadminTable, TableLayout};
-use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, required, value};
+use super::java::{self, MqadminTable, MqadminTableLayout};
+use super::{MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, required, value};
 
-const GROUP: super::OptionSpec = required('g', "group", "Consumer group");
-const FORCE: super::OptionSpec = value('f', "force", "false: only back, never forward");
+const GROUP: super::MqadminOptionSpec = required('g', "group", "Consumer group");
+const FORCE: super::MqadminOptionSpec = value('f', "force", "false: only back, never forward");
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::query(
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 ];
 
 /// The offsets that the broker has set.
-const BROKER_RESET: TableLayout = TableLayout {
+const BROKER_RESET: MqadminTableLayout = MqadminTableLayout {
     heading: "%-40s  %-40s  %-40s",
     row: "%-40.32s  %-40d  %-40d",
     columns: &[
@@ -71,7 +71,7 @@ const BROKER_RESET: TableLayout = TableLayout {
 
 macro_rules! written {
     ($last:literal) => {
-        TableLayout {
+        MqadminTableLayout {
             heading: "%-20s  %-20s  %-20s  %-20s  %-20s  %-20s",
             row: "%-20.32s  %-20d  %-20d  %-20d  %-20d  %-20d",
             columns: &[
@@ -88,15 +88,15 @@ macro_rules! written {
 
 /// Older brokers reset only groups that are online. For other groups the tool calculates and
 /// commits the offsets.
-const RESET: TableLayout = written!("#resetOffset");
-const SKIPPED: TableLayout = written!("#rollbackOffset");
+const RESET: MqadminTableLayout = written!("#resetOffset");
+const SKIPPED: MqadminTableLayout = written!("#rollbackOffset");
 
 /// Resets the offsets of a group. The flag is true if the broker did it, and false if this tool had
 /// to.
 async fn reset(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     target: OffsetResetTarget,
-    written: &'static TableLayout,
+    written: &'static MqadminTableLayout,
 ) -> Result<(MqadminTable, bool)> {
     let (group, topic) = (call.require("group"), call.require("topic"));
     let force = call.parse_bool("force").unwrap_or(true);
@@ -138,7 +138,7 @@ async fn reset(
     Ok((listing, by_broker))
 }
 
-async fn by_time(call: CommandContext) -> Result<()> {
+async fn by_time(call: MqadminCommandContext) -> Result<()> {
     let (group, topic, text) = (
         call.require("group"),
         call.require("topic"),
@@ -183,12 +183,12 @@ async fn by_time(call: CommandContext) -> Result<()> {
     })
 }
 
-async fn skip(call: CommandContext) -> Result<()> {
+async fn skip(call: MqadminCommandContext) -> Result<()> {
     let (listing, _) = reset(&call, OffsetResetTarget::End, &SKIPPED).await?;
     call.show(&listing)
 }
 
-async fn copy(call: CommandContext) -> Result<()> {
+async fn copy(call: MqadminCommandContext) -> Result<()> {
     let (from, to, topic) = (
         call.require("srcGroup"),
         call.require("destGroup"),

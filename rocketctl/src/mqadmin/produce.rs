@@ -9,8 +9,8 @@ use protocol::body::MessageQueue;
 use protocol::message::{property, push_property};
 use serde_json::json;
 
-use super::java::{self, MqadminTable, TableLayout};
-use super::{CommandContext, MqadminCommand, TOPIC, required, value};
+use super::java::{self, MqadminTable, MqadminTableLayout};
+use super::{MqadminCommand, MqadminCommandContext, TOPIC, required, value};
 use crate::message::writable_queues;
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
@@ -143,7 +143,7 @@ impl MqadminProducer {
     }
 }
 
-const SENT: TableLayout = TableLayout {
+const SENT: MqadminTableLayout = MqadminTableLayout {
     heading: "%-32s  %-4s  %-20s    %s",
     row: "%-32s  %-4s  %-20s    %s",
     columns: &[
@@ -154,7 +154,7 @@ const SENT: TableLayout = TableLayout {
     ],
 };
 
-async fn send(call: CommandContext) -> Result<()> {
+async fn send(call: MqadminCommandContext) -> Result<()> {
     let (topic, broker) = (call.require("topic"), call.get("broker"));
     let queue_id: Option<i32> = call.number("qid")?;
     if queue_id.is_some() && broker.is_none() {
@@ -202,7 +202,7 @@ async fn send(call: CommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-async fn to_broker(call: CommandContext) -> Result<()> {
+async fn to_broker(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("brokerName");
     let body = filled(call.number("messageSize")?.unwrap_or(128));
     let mut producer = MqadminProducer::new(call.admin.clone(), "PID_SMSC");
@@ -222,7 +222,7 @@ async fn to_broker(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn round_trips(call: CommandContext) -> Result<()> {
+async fn round_trips(call: MqadminCommandContext) -> Result<()> {
     const COLUMNS: &str = "%-32s  %-4s  %-20s    %s";
     let topic = call.require("topic");
     let amount = call.number("amount")?.unwrap_or(100_u32);

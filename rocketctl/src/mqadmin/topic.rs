@@ -10,9 +10,9 @@ use protocol::body::{
 use protocol::constants::{MASTER_ID, ORDER_TOPIC_CONFIG};
 use serde_json::json;
 
-use super::java::{self, MqadminTable, TableLayout};
+use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::{
-    BROKER, CLUSTER, CommandContext, MqadminCommand, ROUTE_OF, TOPIC, flag, required, value,
+    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, flag, required, value,
 };
 use crate::message::allocate;
 
@@ -129,7 +129,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-async fn update(call: CommandContext) -> Result<()> {
+async fn update(call: MqadminCommandContext) -> Result<()> {
     let masters = call.masters("brokerAddr", "clusterName").await?;
     let unit = |long, bit| {
         if call.parse_bool(long) == Some(true) {
@@ -194,7 +194,7 @@ pub(super) fn read_list<T: serde::de::DeserializeOwned>(file: &str) -> Result<Ve
     Ok(list)
 }
 
-async fn update_list(call: CommandContext) -> Result<()> {
+async fn update_list(call: MqadminCommandContext) -> Result<()> {
     let topics = CreateTopicListRequestBody {
         topic_config_list: read_list(call.require("filename"))?,
     };
@@ -205,7 +205,7 @@ async fn update_list(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: CommandContext) -> Result<()> {
+async fn delete(call: MqadminCommandContext) -> Result<()> {
     let (topic, cluster) = (call.require("topic"), call.require("clusterName"));
     let masters = call.admin.masters(Some(cluster)).await?;
     call.admin
@@ -217,7 +217,7 @@ async fn delete(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_perm(call: CommandContext) -> Result<()> {
+async fn update_perm(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let perm: i32 = call.number("perm")?.unwrap_or_default();
     let route = call.admin.require_route(topic).await?;
@@ -262,7 +262,7 @@ async fn update_perm(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-const ROUTE: TableLayout = TableLayout {
+const ROUTE: MqadminTableLayout = MqadminTableLayout {
     heading: "%-45s %-32s %-50s %-10s %-11s %-5s",
     row: "%-45s %-32s %-50s %-10s %-11s %-5s",
     columns: &[
@@ -275,7 +275,7 @@ const ROUTE: TableLayout = TableLayout {
     ],
 };
 
-async fn show_route(call: CommandContext) -> Result<()> {
+async fn show_route(call: MqadminCommandContext) -> Result<()> {
     let route = call.admin.require_route(call.require("topic")).await?;
     if !call.has("list") {
         return call.output.print(&route);
@@ -323,7 +323,7 @@ async fn show_route(call: CommandContext) -> Result<()> {
     })
 }
 
-const STATUS: TableLayout = TableLayout {
+const STATUS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-32s  %-4s  %-20s  %-20s    %s",
     row: "%-32.32s  %-4d  %-20d  %-20d    %s",
     columns: &[
@@ -335,7 +335,7 @@ const STATUS: TableLayout = TableLayout {
     ],
 };
 
-async fn status(call: CommandContext) -> Result<()> {
+async fn status(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = call
         .admin
@@ -384,14 +384,14 @@ fn clusters_of(route: &TopicRouteData) -> BTreeSet<&str> {
         .collect()
 }
 
-async fn clusters(call: CommandContext) -> Result<()> {
+async fn clusters(call: MqadminCommandContext) -> Result<()> {
     let route = call.admin.require_route(call.require("topic")).await?;
     let names = clusters_of(&route);
     call.output
         .show(&names, || names.iter().for_each(|name| say!("{name}")))
 }
 
-const USED: TableLayout = TableLayout {
+const USED: MqadminTableLayout = MqadminTableLayout {
     heading: "%-20s  %-48s  %-48s",
     row: "%-20.20s  %-64.64s  %-64.64s",
     columns: &[
@@ -403,7 +403,7 @@ const USED: TableLayout = TableLayout {
 
 /// The consumer groups that have consumed a topic.
 pub(super) async fn groups_of(
-    call: &CommandContext,
+    call: &MqadminCommandContext,
     route: &TopicRouteData,
     topic: &str,
 ) -> Result<BTreeSet<String>> {
@@ -427,7 +427,7 @@ pub(super) fn is_retry_or_dlq(topic: &str) -> bool {
     topic.starts_with("%RETRY%") || topic.starts_with("%DLQ%")
 }
 
-async fn list(call: CommandContext) -> Result<()> {
+async fn list(call: MqadminCommandContext) -> Result<()> {
     let topics = call.admin.topic_list().await?.topic_list;
     if !call.has("clusterModel") {
         return call
@@ -453,7 +453,7 @@ async fn list(call: CommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-async fn allocate_queues(call: CommandContext) -> Result<()> {
+async fn allocate_queues(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
     let queues: Vec<_> = read_queues(&route, topic).into_keys().collect();
@@ -470,7 +470,7 @@ async fn allocate_queues(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn order(call: CommandContext) -> Result<()> {
+async fn order(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     match call.require("method") {
         "get" => {

@@ -5,21 +5,23 @@ use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
 use super::accounts::brokers;
-use super::java::{MqadminTable, TableLayout};
-use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, OptionSpec, required, value};
+use super::java::{MqadminTable, MqadminTableLayout};
+use super::{
+    BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, required, value,
+};
 
 /// Slaves get the change, too: those of upstream have users of their own.
-const EVERY_BROKER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
-const USER: OptionSpec = required('u', "username", "Name of the user");
-const TYPE: OptionSpec = value('t', "userType", "Super, or Normal (the default)");
-const SUBJECT: OptionSpec = required('s', "subject", "User:name");
-const FROM: OptionSpec = required(
+const EVERY_BROKER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const USER: MqadminOptionSpec = required('u', "username", "Name of the user");
+const TYPE: MqadminOptionSpec = value('t', "userType", "Super, or Normal (the default)");
+const SUBJECT: MqadminOptionSpec = required('s', "subject", "User:name");
+const FROM: MqadminOptionSpec = required(
     'f',
     "fromBroker",
     "Broker from which they are copied, host:port",
 );
-const TO: OptionSpec = required('t', "toBroker", "Broker that gets them, host:port");
-const PERMISSIONS: &[OptionSpec] = &[
+const TO: MqadminOptionSpec = required('t', "toBroker", "Broker that gets them, host:port");
+const PERMISSIONS: &[MqadminOptionSpec] = &[
     BROKER,
     EVERY_BROKER,
     SUBJECT,
@@ -166,7 +168,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-const USERS: TableLayout = TableLayout {
+const USERS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-16s  %-22s  %-22s  %-22s",
     row: "%-16s  %-22s  %-22s  %-22s",
     columns: &[
@@ -177,7 +179,7 @@ const USERS: TableLayout = TableLayout {
     ],
 };
 
-const ACLS: TableLayout = TableLayout {
+const ACLS: MqadminTableLayout = MqadminTableLayout {
     heading: "%-16s  %-10s  %-22s  %-20s  %-24s  %-10s",
     row: "%-16s  %-10s  %-22s  %-20s  %-24s  %-10s",
     columns: &[
@@ -199,7 +201,7 @@ fn list(text: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-fn info(call: &CommandContext) -> UserInfo {
+fn info(call: &MqadminCommandContext) -> UserInfo {
     let text = |name: &str| call.get(name).map(str::to_owned);
     UserInfo {
         username: call.require("username").to_owned(),
@@ -209,7 +211,7 @@ fn info(call: &CommandContext) -> UserInfo {
     }
 }
 
-async fn create_user(call: CommandContext) -> Result<()> {
+async fn create_user(call: MqadminCommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         call.admin.create_user(&broker, &info(&call)).await?;
         say!("create user to {broker} success.");
@@ -217,7 +219,7 @@ async fn create_user(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn update_user(call: CommandContext) -> Result<()> {
+async fn update_user(call: MqadminCommandContext) -> Result<()> {
     let info = UserInfo {
         user_status: call.get("userStatus").map(str::to_owned),
         ..info(&call)
@@ -232,7 +234,7 @@ async fn update_user(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn delete_user(call: CommandContext) -> Result<()> {
+async fn delete_user(call: MqadminCommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         call.admin
             .delete_user(&broker, call.require("username"))
@@ -243,12 +245,15 @@ async fn delete_user(call: CommandContext) -> Result<()> {
 }
 
 /// The broker of the option, or one master of the cluster.
-async fn one_master(call: &CommandContext) -> Result<String> {
+async fn one_master(call: &MqadminCommandContext) -> Result<String> {
     let mut masters = call.masters("brokerAddr", "clusterName").await?;
     Ok(masters.swap_remove(0))
 }
 
-fn show_users(call: &CommandContext, users: impl IntoIterator<Item = UserInfo>) -> Result<()> {
+fn show_users(
+    call: &MqadminCommandContext,
+    users: impl IntoIterator<Item = UserInfo>,
+) -> Result<()> {
     let mut listing = MqadminTable::new(&USERS);
     for user in users {
         listing.row([
@@ -261,20 +266,20 @@ fn show_users(call: &CommandContext, users: impl IntoIterator<Item = UserInfo>) 
     call.show(&listing)
 }
 
-async fn get_user(call: CommandContext) -> Result<()> {
+async fn get_user(call: MqadminCommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let user = call.admin.user(&broker, call.require("username")).await?;
     show_users(&call, user)
 }
 
-async fn list_users(call: CommandContext) -> Result<()> {
+async fn list_users(call: MqadminCommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let filter = call.get("filter").unwrap_or_default();
     let users = call.admin.users(&broker, filter).await?;
     show_users(&call, users)
 }
 
-async fn copy_users(call: CommandContext) -> Result<()> {
+async fn copy_users(call: MqadminCommandContext) -> Result<()> {
     let (from, to) = (call.require("fromBroker"), call.require("toBroker"));
     let wanted = list(call.get("usernames"));
     let mut users = call.admin.users(from, "").await?;
@@ -289,7 +294,7 @@ async fn copy_users(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn grant(call: CommandContext, verb: &str) -> Result<()> {
+async fn grant(call: MqadminCommandContext, verb: &str) -> Result<()> {
     let entry = |resource| PolicyEntryInfo {
         resource,
         actions: list(call.get("actions")),
@@ -311,7 +316,7 @@ async fn grant(call: CommandContext, verb: &str) -> Result<()> {
     Ok(())
 }
 
-async fn revoke(call: CommandContext) -> Result<()> {
+async fn revoke(call: MqadminCommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         let (subject, resource) = (call.require("subject"), call.get("resources"));
         call.admin.revoke(&broker, subject, resource).await?;
@@ -320,7 +325,7 @@ async fn revoke(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-fn show_acls(call: &CommandContext, acls: impl IntoIterator<Item = AclInfo>) -> Result<()> {
+fn show_acls(call: &MqadminCommandContext, acls: impl IntoIterator<Item = AclInfo>) -> Result<()> {
     let mut listing = MqadminTable::new(&ACLS);
     for acl in acls {
         for policy in acl.policies {
@@ -349,13 +354,13 @@ fn show_acls(call: &CommandContext, acls: impl IntoIterator<Item = AclInfo>) -> 
     call.show(&listing)
 }
 
-async fn get_acl(call: CommandContext) -> Result<()> {
+async fn get_acl(call: MqadminCommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let acl = call.admin.acl(&broker, call.require("subject")).await?;
     show_acls(&call, acl)
 }
 
-async fn list_acls(call: CommandContext) -> Result<()> {
+async fn list_acls(call: MqadminCommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let filter = |name: &str| call.get(name).unwrap_or_default();
     let acls = call
@@ -364,7 +369,7 @@ async fn list_acls(call: CommandContext) -> Result<()> {
     show_acls(&call, acls.await?)
 }
 
-async fn copy_acls(call: CommandContext) -> Result<()> {
+async fn copy_acls(call: MqadminCommandContext) -> Result<()> {
     let (from, to) = (call.require("fromBroker"), call.require("toBroker"));
     let wanted = list(call.get("subjects"));
     for acl in call.admin.acls(from, "", "").await? {

@@ -15,21 +15,21 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use operator_core::validate::GroupCloseReason;
+use operator_core::validate::BrokerGroupCloseReason;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::network::{LoopbackNetwork, PodAddresses};
-use self::secrets::ClusterAccess;
+use self::network::{LocalPodAddresses, LoopbackNetwork};
+use self::secrets::LocalClusterCredentials;
 
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
 /// `mqshutdown` does not stop it.
 pub(crate) const SUPERVISED: &str = "ROCKETCTL_SUPERVISED";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DataRoot(PathBuf);
+pub(crate) struct LocalClustersRootDir(PathBuf);
 
-impl DataRoot {
+impl LocalClustersRootDir {
     /// `--data-dir`, or else the data directory of XDG.
     pub(crate) fn new(given: Option<PathBuf>) -> Result<Self> {
         if let Some(path) = given {
@@ -51,8 +51,8 @@ impl DataRoot {
         &self.0
     }
 
-    pub(crate) fn cluster(&self, namespace: &str, name: &str) -> ClusterDir {
-        ClusterDir {
+    pub(crate) fn cluster(&self, namespace: &str, name: &str) -> LocalClusterDir {
+        LocalClusterDir {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             path: self.0.join(namespace).join(name),
@@ -60,7 +60,7 @@ impl DataRoot {
     }
 
     /// All clusters that were started and not deleted.
-    pub(crate) fn clusters(&self) -> Vec<ClusterDir> {
+    pub(crate) fn clusters(&self) -> Vec<LocalClusterDir> {
         let names = |path: &Path| -> BTreeSet<String> {
             std::fs::read_dir(path)
                 .into_iter()
@@ -93,7 +93,7 @@ impl DataRoot {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterDir {
+pub(crate) struct LocalClusterDir {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) path: PathBuf,
@@ -104,7 +104,7 @@ pub(crate) struct SupervisorLock(
     #[expect(dead_code, reason = "the lock lasts as long as the file is open")] File,
 );
 
-impl ClusterDir {
+impl LocalClusterDir {
     pub(crate) fn manifest(&self) -> PathBuf {
         self.path.join("cluster.yaml")
     }
@@ -154,15 +154,15 @@ impl ClusterDir {
     }
 
     /// For each existing broker group, why it takes no messages, if so.
-    pub(crate) fn groups(&self) -> Result<Option<Vec<Option<GroupCloseReason>>>> {
+    pub(crate) fn groups(&self) -> Result<Option<Vec<Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }
 
-    pub(crate) fn write_groups(&self, groups: &[Option<GroupCloseReason>]) -> Result<()> {
+    pub(crate) fn write_groups(&self, groups: &[Option<BrokerGroupCloseReason>]) -> Result<()> {
         self.replace("groups.json", &serde_json::to_vec(groups)?)
     }
 
-    pub(crate) fn addresses(&self) -> Result<Option<PodAddresses>> {
+    pub(crate) fn addresses(&self) -> Result<Option<LocalPodAddresses>> {
         self.read_json("addresses.json")
     }
 
@@ -177,7 +177,7 @@ impl ClusterDir {
         }
     }
 
-    pub(crate) fn write_addresses(&self, addresses: &PodAddresses) -> Result<()> {
+    pub(crate) fn write_addresses(&self, addresses: &LocalPodAddresses) -> Result<()> {
         self.replace("addresses.json", &serde_json::to_vec_pretty(addresses)?)
     }
 
@@ -208,7 +208,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ClusterPhase {
+pub(crate) enum LocalClusterPhase {
     Starting,
     Running,
     Updating,
@@ -216,7 +216,7 @@ pub(crate) enum ClusterPhase {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PodPhase {
+pub(crate) enum LocalPodPhase {
     /// Not started yet.
     Pending,
     /// Running, but not ready yet.
@@ -230,18 +230,18 @@ pub(crate) enum PodPhase {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct PodState {
+pub(crate) struct LocalPodState {
     pub(crate) name: String,
     pub(crate) program: String,
     /// The role according to the broker's file. In a dledger group only the brokers know the
     /// current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) duty: Option<ConfiguredRole>,
+    pub(crate) duty: Option<ConfiguredBrokerRole>,
     pub(crate) address: String,
     /// The address for gRPC clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) grpc: Option<String>,
-    pub(crate) phase: PodPhase,
+    pub(crate) phase: LocalPodPhase,
     /// The pod answers, ready or not.
     #[serde(default)]
     pub(crate) live: bool,
@@ -268,7 +268,7 @@ pub(crate) struct LocalClusterState {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) supervisor: u32,
-    pub(crate) phase: ClusterPhase,
+    pub(crate) phase: LocalClusterPhase,
     /// Number of the last applied manifest. `up` waits for its own.
     pub(crate) revision: u64,
     /// Why the last manifest could not be applied.
@@ -282,24 +282,27 @@ pub(crate) struct LocalClusterState {
     pub(crate) scale_in: Option<String>,
     pub(crate) name_servers: Vec<String>,
     /// How commands reach the servers, if these have users or TLS.
-    #[serde(default, skip_serializing_if = "ClusterAccess::is_open")]
-    pub(crate) access: ClusterAccess,
+    #[serde(default, skip_serializing_if = "LocalClusterCredentials::is_open")]
+    pub(crate) access: LocalClusterCredentials,
     pub(crate) data: PathBuf,
-    pub(crate) pods: Vec<PodState>,
+    pub(crate) pods: Vec<LocalPodState>,
 }
 
 impl LocalClusterState {
     pub(crate) fn ready(&self) -> usize {
         self.pods
             .iter()
-            .filter(|p| p.phase == PodPhase::Ready)
+            .filter(|p| p.phase == LocalPodPhase::Ready)
             .count()
     }
 }
 
 /// How to reach these servers (`host:port` separated by `;`), if they belong to a running cluster
 /// with users or TLS.
-pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<ClusterAccess> {
+pub(crate) fn access_to(
+    root: &LocalClustersRootDir,
+    servers: &str,
+) -> Option<LocalClusterCredentials> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
     root.clusters()
         .into_iter()
@@ -318,13 +321,13 @@ pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<ClusterAccess>
 
 /// The running cluster for a command: the one with this name, or the only one.
 pub(crate) fn running(
-    root: &DataRoot,
+    root: &LocalClustersRootDir,
     wanted: Option<&str>,
-) -> Result<(ClusterDir, LocalClusterState)> {
+) -> Result<(LocalClusterDir, LocalClusterState)> {
     let directory = select(
         root.clusters()
             .into_iter()
-            .filter(ClusterDir::is_running)
+            .filter(LocalClusterDir::is_running)
             .collect(),
         wanted,
         "running",
@@ -336,13 +339,14 @@ pub(crate) fn running(
 }
 
 pub(crate) fn select(
-    mut found: Vec<ClusterDir>,
+    mut found: Vec<LocalClusterDir>,
     wanted: Option<&str>,
     what: &str,
-) -> Result<ClusterDir> {
+) -> Result<LocalClusterDir> {
     if let Some(wanted) = wanted {
-        let matches =
-            |c: &ClusterDir| c.name == wanted || format!("{}/{}", c.namespace, c.name) == wanted;
+        let matches = |c: &LocalClusterDir| {
+            c.name == wanted || format!("{}/{}", c.namespace, c.name) == wanted
+        };
         found.retain(matches);
         if found.is_empty() {
             bail!("no local cluster {wanted} is {what}; `rocketctl status` lists them all");
@@ -352,7 +356,7 @@ pub(crate) fn select(
         0 => bail!("no local cluster is {what}; `rocketctl up -f FILE` starts one"),
         1 => Ok(found.remove(0)),
         _ => {
-            let names: Vec<String> = found.iter().map(ClusterDir::title).collect();
+            let names: Vec<String> = found.iter().map(LocalClusterDir::title).collect();
             bail!(
                 "several local clusters are {what} ({}): say which one",
                 names.join(", ")
@@ -363,7 +367,7 @@ pub(crate) fn select(
 
 /// The role that a broker has according to its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ConfiguredRole {
+pub(crate) enum ConfiguredBrokerRole {
     Master,
     Slave,
     /// Member of a dledger group.
@@ -371,12 +375,15 @@ pub(crate) enum ConfiguredRole {
 }
 
 /// The name servers for a command without -n: those of the running local cluster.
-pub(crate) fn local_name_servers(root: &DataRoot, cluster: Option<&str>) -> Result<String> {
+pub(crate) fn local_name_servers(
+    root: &LocalClustersRootDir,
+    cluster: Option<&str>,
+) -> Result<String> {
     Ok(running(root, cluster)?.1.name_servers.join(";"))
 }
 
 /// The broker for a command without an address: the first one of the running local cluster.
-pub(crate) fn local_broker(root: &DataRoot, cluster: Option<&str>) -> Result<String> {
+pub(crate) fn local_broker(root: &LocalClustersRootDir, cluster: Option<&str>) -> Result<String> {
     let state = running(root, cluster)?.1;
     let broker = state.pods.into_iter().find(|p| p.program == "mqbroker");
     Ok(broker.context("the local cluster has no broker")?.address)
@@ -388,7 +395,7 @@ mod tests {
 
     #[test]
     fn the_lock_tells_who_lives() {
-        let root = DataRoot(tempfile::tempdir().unwrap().keep());
+        let root = LocalClustersRootDir(tempfile::tempdir().unwrap().keep());
         let directory = root.cluster("default", "demo");
         assert!(!directory.is_running());
         directory.replace("cluster.yaml", b"x").unwrap();
@@ -403,7 +410,7 @@ mod tests {
 
     #[test]
     fn a_command_means_the_only_cluster_or_the_named_one() {
-        let root = DataRoot(PathBuf::from("/x"));
+        let root = LocalClustersRootDir(PathBuf::from("/x"));
         let (a, b) = (root.cluster("default", "a"), root.cluster("shop", "b"));
         let all = || vec![a.clone(), b.clone()];
         assert_eq!(select(vec![a.clone()], None, "running").unwrap(), a);

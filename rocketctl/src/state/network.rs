@@ -35,12 +35,12 @@ pub(crate) enum LoopbackNetwork {
 /// The place of each pod in the network, which never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct PodAddresses {
+pub(crate) struct LocalPodAddresses {
     pub(crate) network: LoopbackNetwork,
     pub(crate) places: BTreeMap<String, u8>,
 }
 
-impl PodAddresses {
+impl LocalPodAddresses {
     pub(crate) fn new(network: LoopbackNetwork) -> Self {
         Self {
             network,
@@ -111,7 +111,7 @@ pub(crate) fn choose(
                 (FIRST_NAME_SERVER, first_port + 100),
             ],
         };
-        let addresses = PodAddresses::new(*network);
+        let addresses = LocalPodAddresses::new(*network);
         !taken.contains(network)
             && probes
                 .iter()
@@ -176,7 +176,7 @@ mod tests {
         let taken = BTreeSet::from([LoopbackNetwork::Shared { first_port: 20_000 }]);
         let network = choose("x", &taken, false, |a| a.port() != 21_000).unwrap();
         assert_eq!(network, LoopbackNetwork::Shared { first_port: 22_000 });
-        let addresses = PodAddresses::new(network);
+        let addresses = LocalPodAddresses::new(network);
         assert_eq!(addresses.ip(3), IpAddr::from(Ipv4Addr::LOCALHOST));
         assert_eq!(addresses.port(1, 0, 9876), 22_000);
         assert_eq!(addresses.port(3, 2, 10_912), 22_022);
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_pod_keeps_its_place() {
-        let mut addresses = PodAddresses::new(LoopbackNetwork::Own {
+        let mut addresses = LocalPodAddresses::new(LoopbackNetwork::Own {
             second: 9,
             third: 8,
         });

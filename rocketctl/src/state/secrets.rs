@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, anyhow};
 use k8s_openapi::api::core::v1::Secret;
 use operator_core::names;
 use operator_core::security::{self, SecretData};
-use operator_core::validate::{SecuritySettings, ValidatedCluster};
+use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
 use remoting::tls::PemBundle;
 use remoting::{ClientConfig, Credentials, TlsContext};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub(crate) fn parse_secret(object: Value) -> Result<(String, SecretData), String
     }
 }
 
-struct SecretStore<'a> {
+struct LocalSecretStore<'a> {
     cluster: &'a Path,
     given: &'a SecretMap,
     all: SecretMap,
@@ -60,7 +60,7 @@ struct SecretStore<'a> {
     stores: bool,
 }
 
-impl SecretStore<'_> {
+impl LocalSecretStore<'_> {
     fn read(&self, name: &str) -> Result<Option<SecretData>> {
         if let Some(given) = self.given.get(name) {
             return Ok(Some(given.clone()));
@@ -123,7 +123,7 @@ impl SecretStore<'_> {
         self.ensure(secret, || Ok(security::user(name, random()?)))
     }
 
-    fn certificate(&mut self, cluster: &ValidatedCluster, name: &str, now: i64) -> Result<()> {
+    fn certificate(&mut self, cluster: &ValidatedClusterSpec, name: &str, now: i64) -> Result<()> {
         if name != names::tls_secret(&cluster.name) {
             let data = self.read(name)?.with_context(|| {
                 format!("spec.security.tls names the Secret {name}: it must be in the same file")
@@ -163,7 +163,7 @@ impl SecretStore<'_> {
     /// All Secrets that the servers of the cluster need.
     fn complete(
         mut self,
-        cluster: &ValidatedCluster,
+        cluster: &ValidatedClusterSpec,
         users: &BTreeMap<String, String>,
         now: i64,
     ) -> Result<SecretMap> {
@@ -211,13 +211,13 @@ fn unusable(name: &str, why: &dyn std::fmt::Display) -> anyhow::Error {
 /// refused.
 pub(crate) fn prepare(
     directory: &Path,
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     given: &SecretMap,
     users: &BTreeMap<String, String>,
     now: i64,
     stores: bool,
 ) -> Result<SecretMap> {
-    let store = SecretStore {
+    let store = LocalSecretStore {
         cluster: directory,
         given,
         all: given.clone(),
@@ -229,7 +229,7 @@ pub(crate) fn prepare(
 /// The names of all Secrets with users: those of the objects `users`, of the first user, and of the
 /// brokers.
 pub(crate) fn user_secret_names(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     users: &BTreeMap<String, String>,
 ) -> BTreeSet<String> {
     let signs = cluster.security.signs;
@@ -265,7 +265,7 @@ pub(crate) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMa
 /// How this program reaches the servers of a cluster with users or TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ClusterAccess {
+pub(crate) struct LocalClusterCredentials {
     /// The directory with the user of brokers and tools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     user: Option<PathBuf>,
@@ -283,7 +283,7 @@ pub(crate) struct ClusterAccess {
     checks: bool,
 }
 
-impl ClusterAccess {
+impl LocalClusterCredentials {
     pub(crate) fn new(cluster_directory: &Path, name: &str, now: &SecuritySettings) -> Self {
         let of = |secret: String| secret_dir(cluster_directory, &secret);
         let user = now

@@ -8,7 +8,7 @@ use std::process::Child;
 
 use k8s_openapi::api::core::v1::PodSpec;
 use operator_core::build::{BACKUP, RESTORE, build};
-use operator_core::validate::{OperatorDefaults, ValidatedCluster, validate};
+use operator_core::validate::{OperatorDefaults, ValidatedClusterSpec, validate};
 use remoting::signature::SigningKey;
 use serde_json::json;
 
@@ -17,7 +17,7 @@ use super::*;
 const POD: &str = "demo-broker-0-0";
 const BUCKET: &str = "s3://bucket";
 
-pub(super) fn validated(spec: &Value) -> ValidatedCluster {
+pub(super) fn validated(spec: &Value) -> ValidatedClusterSpec {
     let object = json!({
         "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
         "metadata": {"name": "demo", "namespace": "default"}, "spec": spec,
@@ -40,7 +40,7 @@ fn broker_pod(spec: &Value) -> PodSpec {
     set.spec.unwrap().template.spec.unwrap()
 }
 
-fn console_pod(cluster: &ValidatedCluster) -> PodSpec {
+fn console_pod(cluster: &ValidatedClusterSpec) -> PodSpec {
     let deployment = build(cluster).deployments.pop().unwrap();
     deployment.spec.unwrap().template.spec.unwrap()
 }

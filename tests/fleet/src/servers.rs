@@ -14,7 +14,7 @@ use protocol::body::{
     TopicConfigSerializeWrapper,
 };
 use protocol::{RemotingCommand, request_code, response_code};
-use remoting::{Connection, RemotingService, RequestView, ServerConfig};
+use remoting::{Connection, RemotingRequestView, RemotingService, ServerConfig};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -150,7 +150,7 @@ impl RemotingService for FakeServerService {
         &self,
         connection: &Arc<Connection>,
         (): &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let command = request.to_command();

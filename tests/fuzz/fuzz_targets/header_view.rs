@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use libfuzzer_sys::fuzz_target;
 use protocol::pull::PullHeader;
 use protocol::send::SendHeader;
-use protocol::{HeaderView, SerializeType};
+use protocol::{RemotingHeaderView, SerializeType};
 
 fuzz_target!(|bytes: &[u8]| {
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
-        let Ok(view) = HeaderView::parse(kind, bytes) else {
+        let Ok(view) = RemotingHeaderView::parse(kind, bytes) else {
             continue;
         };
         let fields: BTreeMap<_, _> = view

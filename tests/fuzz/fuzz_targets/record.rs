@@ -3,11 +3,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use protocol::message::{MessageRecord, RecordView, properties, records};
+use protocol::message::{MessageRecord, MessageRecordView, properties, records};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = records(bytes).count();
-    let Ok(view) = RecordView::parse(bytes) else {
+    let Ok(view) = MessageRecordView::parse(bytes) else {
         return;
     };
     let _ = (
@@ -34,7 +34,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     .encode(&mut written);
     if encoded.is_ok() {
-        let again = RecordView::parse(&written).expect("what was encoded is read");
+        let again = MessageRecordView::parse(&written).expect("what was encoded is read");
         assert_eq!(
             (again.body, again.topic, again.properties),
             (view.body, view.topic, view.properties)

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 /// Lowest and highest value of each part of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum AddressRange {
+enum IpAddressRange {
     V4([(u16, u16); 4]),
     V6([(u16, u16); 8]),
 }
@@ -14,7 +14,7 @@ enum AddressRange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressWhitelist {
     all: bool,
-    ranges: Vec<AddressRange>,
+    ranges: Vec<IpAddressRange>,
 }
 
 impl AddressWhitelist {
@@ -45,10 +45,10 @@ impl AddressWhitelist {
         }
         self.all
             || self.ranges.iter().any(|range| match (range, address) {
-                (AddressRange::V4(ranges), IpAddr::V4(ip)) => {
+                (IpAddressRange::V4(ranges), IpAddr::V4(ip)) => {
                     within(&ip.octets().map(u16::from), ranges)
                 }
-                (AddressRange::V6(ranges), IpAddr::V6(ip)) => within(&ip.segments(), ranges),
+                (IpAddressRange::V6(ranges), IpAddr::V6(ip)) => within(&ip.segments(), ranges),
                 _ => false,
             })
     }
@@ -78,17 +78,19 @@ fn expand_braces(text: &str) -> Option<Vec<String>> {
     (!after.contains('{')).then(|| choices.map(|c| format!("{before}{c}{after}")).collect())
 }
 
-fn range(text: &str) -> Option<AddressRange> {
+fn range(text: &str) -> Option<IpAddressRange> {
     if let Ok(ip) = text.parse() {
         return Some(match ip {
-            IpAddr::V4(ip) => AddressRange::V4(ip.octets().map(|part| (part.into(), part.into()))),
-            IpAddr::V6(ip) => AddressRange::V6(ip.segments().map(|part| (part, part))),
+            IpAddr::V4(ip) => {
+                IpAddressRange::V4(ip.octets().map(|part| (part.into(), part.into())))
+            }
+            IpAddr::V6(ip) => IpAddressRange::V6(ip.segments().map(|part| (part, part))),
         });
     }
     if text.contains(':') {
-        parts(text, ':', 16, u16::MAX).map(AddressRange::V6)
+        parts(text, ':', 16, u16::MAX).map(IpAddressRange::V6)
     } else {
-        parts(text, '.', 10, u8::MAX.into()).map(AddressRange::V4)
+        parts(text, '.', 10, u8::MAX.into()).map(IpAddressRange::V4)
     }
 }
 

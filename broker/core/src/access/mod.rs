@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 
 /// A set of actions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ActionSet(u8);
+pub struct AclActionSet(u8);
 
-impl ActionSet {
+impl AclActionSet {
     /// Nothing.
     pub const NONE: Self = Self(0);
     /// Send messages.
@@ -55,7 +55,7 @@ impl ActionSet {
 
 /// Something that a request concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResourceType {
+pub enum AclResourceType {
     /// A topic.
     Topic,
     /// A consumer group.
@@ -69,16 +69,16 @@ pub enum ResourceType {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclResource<'a> {
     /// Topic or group.
-    pub kind: ResourceType,
+    pub kind: AclResourceType,
     /// Its name.
     pub name: Cow<'a, str>,
     /// What the request does.
-    pub actions: ActionSet,
+    pub actions: AclActionSet,
 }
 
 /// What a request needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AccessRequest<'a> {
+pub struct AclCheckRequest<'a> {
     /// Everything that it names.
     pub resources: SmallVec<[AclResource<'a>; 2]>,
     /// With the accounts of `plain_acl.yml`, only administrators may send it.
@@ -127,7 +127,7 @@ pub enum AccessDenied {
 
 /// Numbers of refused requests, for metrics.
 #[derive(Debug, Default)]
-pub struct DenialCounters {
+pub struct AclDenialCounters {
     /// Without a user, or with an unknown one.
     pub unsigned: AtomicU64,
     /// With a wrong signature.
@@ -136,7 +136,7 @@ pub struct DenialCounters {
     pub permission: AtomicU64,
 }
 
-impl DenialCounters {
+impl AclDenialCounters {
     /// Counts a refusal.
     pub fn count(&self, denied: &AccessDenied) {
         let counter = match denied {

@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 
 use super::address::AddressWhitelist;
-use super::{AccessDenied, AccessRequest, AclResource, ActionSet, DenialCounters, ResourceType};
+use super::{
+    AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
+};
 use crate::config_file;
 
 /// The file with the accounts.
@@ -121,14 +123,14 @@ pub enum PlainAclEdit {
 }
 
 /// Which messages a user may send and receive.
-fn permission(text: &str) -> Option<ActionSet> {
-    let mut all = ActionSet::default();
+fn permission(text: &str) -> Option<AclActionSet> {
+    let mut all = AclActionSet::default();
     for word in text.split('|') {
         all = all.or(match word.trim() {
-            "PUB" => ActionSet::PUB,
-            "SUB" => ActionSet::SUB,
-            "ANY" => ActionSet::PUB.or(ActionSet::SUB),
-            "DENY" | "" => ActionSet::default(),
+            "PUB" => AclActionSet::PUB,
+            "SUB" => AclActionSet::SUB,
+            "ANY" => AclActionSet::PUB.or(AclActionSet::SUB),
+            "DENY" | "" => AclActionSet::default(),
             _ => return None,
         });
     }
@@ -137,12 +139,12 @@ fn permission(text: &str) -> Option<ActionSet> {
 
 /// The permissions of a user for topics, or for groups.
 #[derive(Debug, Default)]
-struct ResourcePermissions {
-    of: HashMap<Box<str>, ActionSet>,
-    default: ActionSet,
+struct PlainAclPermissions {
+    of: HashMap<Box<str>, AclActionSet>,
+    default: AclActionSet,
 }
 
-impl ResourcePermissions {
+impl PlainAclPermissions {
     fn read(default: Option<&String>, listed: Option<&Vec<String>>) -> Result<Self, String> {
         let expected = "expected DENY, PUB, SUB or PUB|SUB";
         let default = default.map_or("", String::as_str);
@@ -163,7 +165,7 @@ impl ResourcePermissions {
         Ok(read)
     }
 
-    fn allow(&self, name: &str, needed: ActionSet) -> bool {
+    fn allow(&self, name: &str, needed: AclActionSet) -> bool {
         self.of
             .get(name)
             .unwrap_or(&self.default)
@@ -180,8 +182,8 @@ struct PlainAccount {
     admin: bool,
     /// An administrator with permissions of their own has only these for messages, as in 4.9.
     limited: bool,
-    topics: ResourcePermissions,
-    groups: ResourcePermissions,
+    topics: PlainAclPermissions,
+    groups: PlainAclPermissions,
     file: PathBuf,
 }
 
@@ -208,11 +210,11 @@ impl PlainAccount {
                 .into_iter()
                 .flatten()
                 .any(|listed| !listed.is_empty()),
-            topics: ResourcePermissions::read(
+            topics: PlainAclPermissions::read(
                 config.default_topic_perm.as_ref(),
                 config.topic_perms.as_ref(),
             )?,
-            groups: ResourcePermissions::read(
+            groups: PlainAclPermissions::read(
                 config.default_group_perm.as_ref(),
                 config.group_perms.as_ref(),
             )?,
@@ -221,19 +223,19 @@ impl PlainAccount {
     }
 
     fn allows(&self, resource: &AclResource<'_>) -> bool {
-        let messages = ActionSet::PUB.or(ActionSet::SUB);
+        let messages = AclActionSet::PUB.or(AclActionSet::SUB);
         if self.admin && !self.limited || !resource.actions.intersects(messages) {
             return true;
         }
         match resource.kind {
-            ResourceType::Topic
-                if resource.name == TRACE_TOPIC && resource.actions == ActionSet::PUB =>
+            AclResourceType::Topic
+                if resource.name == TRACE_TOPIC && resource.actions == AclActionSet::PUB =>
             {
                 true
             }
-            ResourceType::Topic => self.topics.allow(&resource.name, resource.actions),
-            ResourceType::Group => self.groups.allow(&resource.name, resource.actions),
-            ResourceType::Cluster => true,
+            AclResourceType::Topic => self.topics.allow(&resource.name, resource.actions),
+            AclResourceType::Group => self.groups.allow(&resource.name, resource.actions),
+            AclResourceType::Cluster => true,
         }
     }
 }
@@ -255,7 +257,7 @@ impl PlainAccountTable {
         from: IpAddr,
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> AccessRequest<'a>,
+        wanted: impl FnOnce() -> AclCheckRequest<'a>,
     ) -> Result<(), AccessDenied> {
         if self.white.iter().any(|white| white.contains(from)) {
             return Ok(());
@@ -288,13 +290,13 @@ impl PlainAccountTable {
             .iter()
             .find(|r| !account.allows(r))
             .map_or(Ok(()), |r| {
-                let verb = if r.actions.intersects(ActionSet::PUB) {
+                let verb = if r.actions.intersects(AclActionSet::PUB) {
                     "PUB"
                 } else {
                     "SUB"
                 };
                 let kind = match r.kind {
-                    ResourceType::Group => "group",
+                    AclResourceType::Group => "group",
                     _ => "topic",
                 };
                 Err(lacks(format!("{verb} on the {kind} {}", r.name)))
@@ -432,7 +434,7 @@ pub struct PlainAcl {
     seen: Mutex<Vec<(PathBuf, FileFingerprint)>>,
     outdated: AtomicBool,
     /// Refused requests.
-    pub refusals: DenialCounters,
+    pub refusals: AclDenialCounters,
 }
 
 impl PlainAcl {
@@ -451,7 +453,7 @@ impl PlainAcl {
             accounts: ArcSwap::from_pointee(accounts),
             seen: Mutex::new(seen),
             outdated: AtomicBool::new(false),
-            refusals: DenialCounters::default(),
+            refusals: AclDenialCounters::default(),
         })
     }
 
@@ -619,10 +621,10 @@ mod tests {
         let wanted = wanted.split(' ').filter_map(|text| {
             let (kind, name) = text.split_once(':')?;
             let (kind, actions) = match kind {
-                "pub" => (ResourceType::Topic, ActionSet::PUB),
-                "sub" => (ResourceType::Topic, ActionSet::SUB),
-                "get" => (ResourceType::Topic, ActionSet::GET),
-                _ => (ResourceType::Group, ActionSet::SUB),
+                "pub" => (AclResourceType::Topic, AclActionSet::PUB),
+                "sub" => (AclResourceType::Topic, AclActionSet::SUB),
+                "get" => (AclResourceType::Topic, AclActionSet::GET),
+                _ => (AclResourceType::Group, AclActionSet::SUB),
             };
             Some(AclResource {
                 kind,
@@ -630,7 +632,7 @@ mod tests {
                 actions,
             })
         });
-        let wanted = AccessRequest {
+        let wanted = AclCheckRequest {
             resources: wanted.collect(),
             administers: wanted_admin(user),
             super_user: false,

@@ -15,7 +15,7 @@ use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 
 use super::plain::PlainAccessConfig;
-use super::{AccessDenied, AccessRequest, AclResource, ActionSet, ResourceType};
+use super::{AccessDenied, AclActionSet, AclCheckRequest, AclResource, AclResourceType};
 
 /// Longest name and longest password.
 const MAX_TEXT_BYTES: usize = 255;
@@ -29,15 +29,15 @@ const SUBJECT: &str = "User:";
 const DEFAULT: &str = "Default";
 const CUSTOM: &str = "Custom";
 
-const ACTIONS: [(&str, ActionSet); 8] = [
-    ("All", ActionSet::ALL),
-    ("Pub", ActionSet::PUB),
-    ("Sub", ActionSet::SUB),
-    ("Create", ActionSet::CREATE),
-    ("Update", ActionSet::UPDATE),
-    ("Delete", ActionSet::DELETE),
-    ("Get", ActionSet::GET),
-    ("List", ActionSet::LIST),
+const ACTIONS: [(&str, AclActionSet); 8] = [
+    ("All", AclActionSet::ALL),
+    ("Pub", AclActionSet::PUB),
+    ("Sub", AclActionSet::SUB),
+    ("Create", AclActionSet::CREATE),
+    ("Update", AclActionSet::UPDATE),
+    ("Delete", AclActionSet::DELETE),
+    ("Get", AclActionSet::GET),
+    ("List", AclActionSet::LIST),
 ];
 
 /// Whether permissions apply to a user.
@@ -206,8 +206,10 @@ impl User {
         match resource {
             None => new.policies.clear(),
             Some(resource) => {
-                let (kind, resource) =
-                    (policy_type(kind)?, ResourcePattern::read(resource)?.text());
+                let (kind, resource) = (
+                    policy_type(kind)?,
+                    AclResourcePattern::read(resource)?.text(),
+                );
                 for policy in &mut new.policies {
                     if policy.policy_type.as_deref() == Some(kind) {
                         policy.entries.retain(|entry| entry.resource != resource);
@@ -343,18 +345,18 @@ fn policy_type(text: Option<&str>) -> Result<&'static str, String> {
 
 /// The resources of a permission.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum ResourcePattern {
-    Exact(ResourceType, Box<str>),
-    Prefix(ResourceType, Box<str>),
+enum AclResourcePattern {
+    Exact(AclResourceType, Box<str>),
+    Prefix(AclResourceType, Box<str>),
     /// All of this kind.
-    Every(ResourceType),
+    Every(AclResourceType),
     /// Resources of every kind.
     All,
     /// A namespace. Requests name none, so it never matches.
     Namespace(Box<str>),
 }
 
-impl ResourcePattern {
+impl AclResourcePattern {
     fn read(text: &str) -> Result<Self, String> {
         let text = text.trim();
         if text == "*" {
@@ -367,9 +369,9 @@ impl ResourcePattern {
         };
         let (kind, name) = text.split_once(':').ok_or_else(expected)?;
         let kinds = [
-            ("Topic", Some(ResourceType::Topic)),
-            ("Group", Some(ResourceType::Group)),
-            ("Cluster", Some(ResourceType::Cluster)),
+            ("Topic", Some(AclResourceType::Topic)),
+            ("Group", Some(AclResourceType::Group)),
+            ("Cluster", Some(AclResourceType::Cluster)),
             ("Namespace", None),
         ];
         let (_, kind) = named(kind, &kinds).ok_or_else(expected)?;
@@ -417,27 +419,27 @@ impl ResourcePattern {
     }
 }
 
-fn kind_name(kind: ResourceType) -> &'static str {
+fn kind_name(kind: AclResourceType) -> &'static str {
     match kind {
-        ResourceType::Topic => "Topic",
-        ResourceType::Group => "Group",
-        ResourceType::Cluster => "Cluster",
+        AclResourceType::Topic => "Topic",
+        AclResourceType::Group => "Group",
+        AclResourceType::Cluster => "Cluster",
     }
 }
 
 /// A permission, ready for decisions.
 #[derive(Debug)]
-struct PolicyRule {
-    on: ResourcePattern,
-    actions: ActionSet,
+struct AclPolicyRule {
+    on: AclResourcePattern,
+    actions: AclActionSet,
     sources: Vec<IpNet>,
     allows: bool,
 }
 
 /// Checks a permission. Returns it with upstream's letter case, and ready for decisions.
-fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, PolicyRule), String> {
-    let on = ResourcePattern::read(&entry.resource)?;
-    let mut actions = ActionSet::NONE;
+fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, AclPolicyRule), String> {
+    let on = AclResourcePattern::read(&entry.resource)?;
+    let mut actions = AclActionSet::NONE;
     let mut names = Vec::new();
     for text in &entry.actions {
         let (name, action) = named(text, &ACTIONS).ok_or_else(|| {
@@ -471,7 +473,7 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, PolicyRule), String
         resource: on.text(),
         source_ips: entry.source_ips.clone(),
     };
-    let rule = PolicyRule {
+    let rule = AclPolicyRule {
         on,
         actions,
         sources,
@@ -482,17 +484,17 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, PolicyRule), String
 
 /// A user, ready for decisions.
 #[derive(Debug)]
-pub struct CompiledUser {
+pub struct CompiledAclUser {
     /// The row of the table.
     pub user: User,
     secret: SigningKey,
     /// The rules in the order in which they decide.
-    custom: Vec<PolicyRule>,
+    custom: Vec<AclPolicyRule>,
     /// They decide if no custom rule matches.
-    default: Vec<PolicyRule>,
+    default: Vec<AclPolicyRule>,
 }
 
-impl CompiledUser {
+impl CompiledAclUser {
     /// Prepares a row of the table.
     pub fn new(user: User) -> Self {
         let rules = |kind: &str| {
@@ -544,13 +546,17 @@ impl CompiledUser {
     }
 
     /// Whether the user may do all of this from this address.
-    pub fn authorize(&self, from: IpAddr, wanted: &AccessRequest<'_>) -> Result<(), AccessDenied> {
+    pub fn authorize(
+        &self,
+        from: IpAddr,
+        wanted: &AclCheckRequest<'_>,
+    ) -> Result<(), AccessDenied> {
         let missing = match wanted {
             _ if self.is_super() => None,
-            AccessRequest {
+            AclCheckRequest {
                 super_user: true, ..
             } => Some("only super users may send this request".to_owned()),
-            AccessRequest { resources, .. } => resources
+            AclCheckRequest { resources, .. } => resources
                 .iter()
                 .find(|r| !self.allows(from, r))
                 .map(|resource| {
@@ -572,7 +578,7 @@ impl CompiledUser {
     }
 
     fn allows(&self, from: IpAddr, resource: &AclResource<'_>) -> bool {
-        let decides = |rule: &&PolicyRule| {
+        let decides = |rule: &&AclPolicyRule| {
             rule.actions.intersects(resource.actions)
                 && rule.on.covers(resource)
                 && (rule.sources.is_empty() || rule.sources.iter().any(|net| net.contains(&from)))
@@ -590,7 +596,7 @@ mod tests {
     use super::*;
 
     /// Permissions as `Topic:a Pub,Sub Allow 10.0.0.0/8`; those behind `Default` are of that type.
-    fn account(permissions: &[&str]) -> Result<CompiledUser, String> {
+    fn account(permissions: &[&str]) -> Result<CompiledAclUser, String> {
         let info = UserInfo {
             password: Some("secret".to_owned()),
             username: "u".to_owned(),
@@ -615,18 +621,23 @@ mod tests {
                 policy_type: Some(kind.to_owned()),
             }])?;
         }
-        Ok(CompiledUser::new(user))
+        Ok(CompiledAclUser::new(user))
     }
 
-    fn may(account: &CompiledUser, kind: ResourceType, name: &str, actions: ActionSet) -> bool {
+    fn may(
+        account: &CompiledAclUser,
+        kind: AclResourceType,
+        name: &str,
+        actions: AclActionSet,
+    ) -> bool {
         let resource = AclResource {
             kind,
             name: name.into(),
             actions,
         };
-        let wanted = AccessRequest {
+        let wanted = AclCheckRequest {
             resources: [resource].into_iter().collect(),
-            ..AccessRequest::default()
+            ..AclCheckRequest::default()
         };
         account
             .authorize("10.1.2.3".parse().unwrap(), &wanted)
@@ -635,7 +646,7 @@ mod tests {
 
     #[test]
     fn the_most_specific_entry_decides_and_denying_before_allowing() {
-        let (publish, subscribe) = (ActionSet::PUB, ActionSet::SUB);
+        let (publish, subscribe) = (AclActionSet::PUB, AclActionSet::SUB);
         for (permissions, name, actions, expected) in [
             (&[][..], "a", publish, false),
             (&["Topic:a pub ALLOW"], "a", publish, true),
@@ -709,7 +720,7 @@ mod tests {
             ),
         ] {
             let account = account(permissions).unwrap();
-            let allowed = may(&account, ResourceType::Topic, name, actions);
+            let allowed = may(&account, AclResourceType::Topic, name, actions);
             assert_eq!(allowed, expected, "{permissions:?} {name}");
         }
     }
@@ -764,14 +775,14 @@ mod tests {
             group_perms: Some(vec!["%RETRY%g=SUB".to_owned()]),
             ..PlainAccessConfig::default()
         };
-        let account = CompiledUser::new(User::migrated(&config).unwrap());
+        let account = CompiledAclUser::new(User::migrated(&config).unwrap());
         for (kind, name, actions, expected) in [
-            (ResourceType::Topic, "a", ActionSet::SUB, false),
-            (ResourceType::Topic, "b", ActionSet::PUB, true),
-            (ResourceType::Topic, "c", ActionSet::SUB, true),
-            (ResourceType::Topic, "c", ActionSet::PUB, false),
-            (ResourceType::Group, "g", ActionSet::SUB, true),
-            (ResourceType::Group, "h", ActionSet::SUB, false),
+            (AclResourceType::Topic, "a", AclActionSet::SUB, false),
+            (AclResourceType::Topic, "b", AclActionSet::PUB, true),
+            (AclResourceType::Topic, "c", AclActionSet::SUB, true),
+            (AclResourceType::Topic, "c", AclActionSet::PUB, false),
+            (AclResourceType::Group, "g", AclActionSet::SUB, true),
+            (AclResourceType::Group, "h", AclActionSet::SUB, false),
         ] {
             assert_eq!(may(&account, kind, name, actions), expected, "{name}");
         }
@@ -779,6 +790,6 @@ mod tests {
             admin: Some(true),
             ..config
         };
-        assert!(CompiledUser::new(User::migrated(&admin).unwrap()).is_super());
+        assert!(CompiledAclUser::new(User::migrated(&admin).unwrap()).is_super());
     }
 }

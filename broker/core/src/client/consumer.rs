@@ -47,7 +47,7 @@ struct ConsumerGroupMember {
 
 /// What a heartbeat has changed in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ConsumerRegistration {
+pub struct ConsumerRegistrationOutcome {
     /// There is a new member, or another set of topics. The members must be notified, so that they
     /// rebalance (40).
     pub changed: bool,
@@ -60,7 +60,11 @@ impl ConsumerManager {
     }
 
     /// Adds or updates a member from one group of a heartbeat.
-    pub fn register(&self, data: &ConsumerData, info: ClientChannelInfo) -> ConsumerRegistration {
+    pub fn register(
+        &self,
+        data: &ConsumerData,
+        info: ClientChannelInfo,
+    ) -> ConsumerRegistrationOutcome {
         loop {
             let group = match self.group(&data.group_name) {
                 Some(group) => group,
@@ -180,7 +184,7 @@ impl ConsumerGroup {
         &self,
         data: &ConsumerData,
         info: &ClientChannelInfo,
-    ) -> Option<ConsumerRegistration> {
+    ) -> Option<ConsumerRegistrationOutcome> {
         let mut state = self.state.write();
         if state.removed {
             return None;
@@ -201,7 +205,7 @@ impl ConsumerGroup {
         if is_new_member {
             tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
         }
-        Some(ConsumerRegistration {
+        Some(ConsumerRegistrationOutcome {
             changed: is_new_member || subscriptions_changed,
             is_new_member,
         })

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistration};
+pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
 use parking_lot::RwLock;
 pub use producer::ProducerManager;
 use protocol::LanguageCode;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use protocol::message::{RecordView, property, remove_property, tags_code};
-use store::{AppendPriority, ConsumeQueue, MessageStore, PutError, PutMessage, TagsCode};
+use protocol::message::{MessageRecordView, property, remove_property, tags_code};
+use store::{ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage, TagsCode};
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
 use crate::node::stats::BrokerStatsManager;
@@ -37,7 +37,7 @@ const DELAY_PROPERTIES: &[&str] = &[
 
 /// Where messages go when they are due.
 #[derive(Clone)]
-pub enum DeliveryTarget {
+pub enum DueMessageDestination {
     /// Into the log of this broker, which is the master.
     OwnLog,
     /// To other masters of the cluster, because this broker is a slave that acts for its master. It
@@ -62,14 +62,14 @@ pub struct EscapeMessage<'a> {
     /// Whether it is a half message of a transaction.
     pub half: bool,
     /// Its record in the log of this broker.
-    pub record: RecordView<'a>,
+    pub record: MessageRecordView<'a>,
     /// Its properties there.
     pub properties: Vec<u8>,
 }
 
 /// Why a batch was not delivered.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DeliveryError {
+pub(super) enum DueMessageDeliveryError {
     /// The log is busy and will accept messages again soon.
     #[error("{0}")]
     Busy(String),
@@ -81,7 +81,7 @@ pub(super) enum DeliveryError {
     Unusable(String),
 }
 
-impl DeliveryError {
+impl DueMessageDeliveryError {
     pub(super) fn retry_delay_ms(&self) -> i64 {
         match self {
             Self::Busy(_) => BUSY_RETRY_AFTER_MS,
@@ -90,7 +90,7 @@ impl DeliveryError {
     }
 }
 
-impl From<PutError> for DeliveryError {
+impl From<PutError> for DueMessageDeliveryError {
     fn from(error: PutError) -> Self {
         let text = error.to_string();
         match error {
@@ -124,7 +124,7 @@ pub(super) fn batch_len(sizes: impl Iterator<Item = u32>) -> usize {
 pub(super) struct DueMessage<'a> {
     topic: &'a str,
     queue_id: i32,
-    record: RecordView<'a>,
+    record: MessageRecordView<'a>,
     properties: Cow<'a, [u8]>,
 }
 
@@ -175,7 +175,7 @@ pub struct DueMessageDeliverer {
     store: Arc<MessageStore>,
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
-    already_sent: Mutex<EscapedOffsets>,
+    already_sent: Mutex<EscapedMessageOffsets>,
     /// End of the last segment whose deletion has waited for all messages of this delivery.
     awaited_segment_end: AtomicU64,
 }
@@ -183,9 +183,9 @@ pub struct DueMessageDeliverer {
 /// Positions in the log of messages that another master has stored, while others of their batch
 /// have to be sent again.
 #[derive(Debug, Default)]
-struct EscapedOffsets(HashSet<i64>);
+struct EscapedMessageOffsets(HashSet<i64>);
 
-impl EscapedOffsets {
+impl EscapedMessageOffsets {
     /// The messages of a batch that must be sent, by their positions.
     fn unsent(&self, batch: &[i64]) -> Vec<usize> {
         let is_open = |at: &usize| !self.0.contains(&batch[*at]);
@@ -245,20 +245,20 @@ impl DueMessageDeliverer {
 
     /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest
     /// segment.
-    fn priority(&self, first: &DueMessage<'_>) -> AppendPriority {
+    fn priority(&self, first: &DueMessage<'_>) -> DiskReservePriority {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
         if first.record.physical_offset.unsigned_abs() < oldest_end
             || self.awaited_segment_end.load(Ordering::Relaxed) == oldest_end
         {
-            AppendPriority::Essential
+            DiskReservePriority::Essential
         } else {
-            AppendPriority::FollowUp
+            DiskReservePriority::FollowUp
         }
     }
 
     /// Prepares a record for its real topic and queue. None if it has none.
     pub(super) fn restore<'a>(
-        record: RecordView<'a>,
+        record: MessageRecordView<'a>,
         properties: Cow<'a, [u8]>,
     ) -> Option<DueMessage<'a>> {
         let text = |name| {
@@ -283,7 +283,7 @@ impl DueMessageDeliverer {
     pub(super) fn message<'a>(
         topic: &'a str,
         queue_id: i32,
-        record: RecordView<'a>,
+        record: MessageRecordView<'a>,
         properties: Cow<'a, [u8]>,
     ) -> DueMessage<'a> {
         DueMessage {
@@ -299,11 +299,13 @@ impl DueMessageDeliverer {
     pub(super) fn deliver(
         &self,
         messages: &[DueMessage<'_>],
-        target: &DeliveryTarget,
-    ) -> Result<u64, DeliveryError> {
+        target: &DueMessageDestination,
+    ) -> Result<u64, DueMessageDeliveryError> {
         match target {
-            DeliveryTarget::OwnLog => self.store(messages),
-            DeliveryTarget::OtherMasters(others) => self.send(messages, &**others).map(|()| 0),
+            DueMessageDestination::OwnLog => self.store(messages),
+            DueMessageDestination::OtherMasters(others) => {
+                self.send(messages, &**others).map(|()| 0)
+            }
         }
     }
 
@@ -312,7 +314,7 @@ impl DueMessageDeliverer {
         &self,
         messages: &[DueMessage<'_>],
         others: &dyn EscapeBridge,
-    ) -> Result<(), DeliveryError> {
+    ) -> Result<(), DueMessageDeliveryError> {
         let batch: Vec<i64> = messages.iter().map(|m| m.record.physical_offset).collect();
         let mut already_sent = self.already_sent.lock();
         let open = already_sent.unsent(&batch);
@@ -322,12 +324,12 @@ impl DueMessageDeliverer {
         let outgoing: Vec<_> = open.iter().map(|at| messages[*at].outgoing()).collect();
         let outcomes = others.send(&outgoing);
         let noted = already_sent.record_outcomes(&batch, &open, outcomes);
-        noted.map_err(DeliveryError::Later)
+        noted.map_err(DueMessageDeliveryError::Later)
     }
 
-    fn store(&self, messages: &[DueMessage<'_>]) -> Result<u64, DeliveryError> {
+    fn store(&self, messages: &[DueMessage<'_>]) -> Result<u64, DueMessageDeliveryError> {
         match self.append(messages) {
-            Err(DeliveryError::Unusable(_)) => {}
+            Err(DueMessageDeliveryError::Unusable(_)) => {}
             done => return done,
         }
         // One of the messages can never be stored. They are tried one by one, so that the others
@@ -336,7 +338,7 @@ impl DueMessageDeliverer {
         for message in messages {
             match self.append(std::slice::from_ref(message)) {
                 Ok(reached) => end = end.max(reached),
-                Err(DeliveryError::Unusable(reason)) => {
+                Err(DueMessageDeliveryError::Unusable(reason)) => {
                     tracing::error!(
                         topic = message.topic,
                         reason,
@@ -349,7 +351,7 @@ impl DueMessageDeliverer {
         Ok(end)
     }
 
-    fn append(&self, messages: &[DueMessage<'_>]) -> Result<u64, DeliveryError> {
+    fn append(&self, messages: &[DueMessage<'_>]) -> Result<u64, DueMessageDeliveryError> {
         if messages.is_empty() {
             return Ok(0);
         }
@@ -362,7 +364,7 @@ impl DueMessageDeliverer {
             .iter()
             .map(queue)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| DeliveryError::Later(error.to_string()))?;
+            .map_err(|error| DueMessageDeliveryError::Later(error.to_string()))?;
         let puts: Vec<PutMessage<'_>> = messages
             .iter()
             .zip(&queues)
@@ -391,7 +393,7 @@ mod tests {
 
     #[test]
     fn what_another_master_has_stored_is_not_sent_again() {
-        let mut sent = EscapedOffsets::default();
+        let mut sent = EscapedMessageOffsets::default();
         let batch = [10, 20, 30, 40];
         assert_eq!(sent.unsent(&batch), [0, 1, 2, 3]);
         let refused = || Err("busy".to_owned());

@@ -6,7 +6,7 @@
 //! message arrives. While messages are waiting, it also checks the clock once a second, because the
 //! clock may be changed.
 //!
-//! Only a master delivers, or a slave that acts for its master ([`DeliveryTarget`]).
+//! Only a master delivers, or a slave that acts for its master ([`DueMessageDestination`]).
 //!
 //! The offsets of delivered messages are stored in `config/delayOffset.json`, but only when the
 //! delivered messages are on disk and visible to consumers. So after a crash of the machine or the
@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use store::{Clock, MessageArrival, MessageStore};
 
 use super::delivery::{
-    BATCH_MESSAGES, DeliveryError, DeliveryTarget, DueMessageDeliverer, batch_len,
+    BATCH_MESSAGES, DueMessageDeliverer, DueMessageDeliveryError, DueMessageDestination, batch_len,
 };
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
@@ -102,14 +102,14 @@ pub struct ScheduleMessageService {
     path: PathBuf,
     persist_interval: Duration,
     levels: DelayLevels,
-    delivered: Mutex<ScheduleProgress>,
-    signal: Mutex<ScheduleSignal>,
+    delivered: Mutex<DelayLevelProgress>,
+    signal: Mutex<ScheduleThreadSignal>,
     changed: Condvar,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug, Default)]
-struct ScheduleProgress {
+struct DelayLevelProgress {
     offsets: DelayOffsets,
     /// The offsets up to which delivered messages are visible to consumers. In a dledger group the
     /// others may still be lost.
@@ -129,14 +129,14 @@ struct ScheduleProgress {
 }
 
 #[derive(Debug, Default)]
-struct ScheduleSignal {
+struct ScheduleThreadSignal {
     arrived: bool,
     stopped: bool,
 }
 
 /// The next step for a level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ScheduleStep {
+enum DelayLevelNextStep {
     /// No message is waiting.
     Idle,
     /// The first message is due at this time, or the level may be tried again then.
@@ -149,7 +149,7 @@ enum ScheduleStep {
 /// after they were sent. It is unknown how long they still have to wait, but it is at most the
 /// delay.
 #[derive(Debug, Clone, Copy)]
-struct ClockRollback {
+struct DelayLevelClockRollback {
     /// Messages from this offset on were sent after the change of the clock.
     before: i64,
     /// Latest time, on the monotonic clock, at which the messages before are due.
@@ -175,11 +175,11 @@ impl ScheduleMessageService {
             path,
             persist_interval: Duration::from_millis(persist_interval_ms.unsigned_abs()),
             levels,
-            delivered: Mutex::new(ScheduleProgress {
+            delivered: Mutex::new(DelayLevelProgress {
                 readable: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
                 version: wrapper.data_version.unwrap_or_default(),
-                ..ScheduleProgress::default()
+                ..DelayLevelProgress::default()
             }),
             signal: Mutex::default(),
             changed: Condvar::new(),
@@ -218,10 +218,10 @@ impl ScheduleMessageService {
     }
 
     /// Starts the delivery. Call [`Self::stop`] when another broker becomes responsible.
-    pub fn start(self: &Arc<Self>, target: DeliveryTarget) -> std::io::Result<()> {
+    pub fn start(self: &Arc<Self>, target: DueMessageDestination) -> std::io::Result<()> {
         let mut thread = self.thread.lock();
         if thread.is_none() {
-            *self.signal.lock() = ScheduleSignal::default();
+            *self.signal.lock() = ScheduleThreadSignal::default();
             let service = Arc::clone(self);
             *thread = Some(
                 std::thread::Builder::new()
@@ -372,12 +372,12 @@ impl ScheduleMessageService {
         delivered.dirty = true;
     }
 
-    fn run(&self, target: &DeliveryTarget) {
+    fn run(&self, target: &DueMessageDestination) {
         tracing::debug!(levels = self.levels.max(), "delivering delayed messages");
         // While the clock is in a level's range, its first message is not due, or the level pauses
         // after a failure.
         let mut resting: BTreeMap<i32, Range<i64>> = BTreeMap::new();
-        let mut set_back: BTreeMap<i32, ClockRollback> = BTreeMap::new();
+        let mut set_back: BTreeMap<i32, DelayLevelClockRollback> = BTreeMap::new();
         let mut persist_at = self.clock.monotonic() + self.persist_interval;
         loop {
             let now = self.clock.now_ms();
@@ -391,11 +391,11 @@ impl ScheduleMessageService {
                 }
                 resting.remove(&level);
                 match self.deliver_level(level, now, &mut set_back, target) {
-                    Ok(ScheduleStep::Idle) => {}
-                    Ok(ScheduleStep::At(at)) => {
+                    Ok(DelayLevelNextStep::Idle) => {}
+                    Ok(DelayLevelNextStep::At(at)) => {
                         resting.insert(level, now..at);
                     }
-                    Ok(ScheduleStep::Again) => again = true,
+                    Ok(DelayLevelNextStep::Again) => again = true,
                     Err(failure) => {
                         tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
                         resting.insert(level, now..now + failure.retry_delay_ms());
@@ -447,12 +447,12 @@ impl ScheduleMessageService {
         &self,
         level: i32,
         now: i64,
-        set_back: &mut BTreeMap<i32, ClockRollback>,
-        target: &DeliveryTarget,
-    ) -> Result<ScheduleStep, DeliveryError> {
+        set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
+        target: &DueMessageDestination,
+    ) -> Result<DelayLevelNextStep, DueMessageDeliveryError> {
         let queue_id = queue_of_level(level);
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
-            return Ok(ScheduleStep::Idle);
+            return Ok(DelayLevelNextStep::Idle);
         };
         let (mut offset, era) = {
             let delivered = self.delivered.lock();
@@ -468,21 +468,21 @@ impl ScheduleMessageService {
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
         let mut due: Vec<(u64, u32)> = Vec::new();
         let mut next = if units.is_empty() {
-            ScheduleStep::Idle
+            DelayLevelNextStep::Idle
         } else {
-            ScheduleStep::Again
+            DelayLevelNextStep::Again
         };
         for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
             let due_at =
                 self.correct_deliver_timestamp(level, (at, range.1), due_at, now, set_back);
             if due_at > now {
-                next = ScheduleStep::At(due_at);
+                next = DelayLevelNextStep::At(due_at);
                 break;
             }
             let place = (phy_offset.unsigned_abs(), size.unsigned_abs());
             if !self.store.is_visible(place.0, place.1) {
                 // It is in its queue, but not visible yet. Its arrival will wake this thread.
-                next = ScheduleStep::Idle;
+                next = DelayLevelNextStep::Idle;
                 break;
             }
             due.push(place);
@@ -493,15 +493,15 @@ impl ScheduleMessageService {
         let fit = batch_len(due.iter().map(|(_, size)| *size));
         if fit < due.len() {
             due.truncate(fit);
-            next = ScheduleStep::Again;
+            next = DelayLevelNextStep::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
         let end = self.deliver(&due, target)?;
         self.advance(level, offset + count, end, era);
-        Ok(if matches!(next, ScheduleStep::At(_)) {
+        Ok(if matches!(next, DelayLevelNextStep::At(_)) {
             next
         } else {
-            ScheduleStep::Again
+            DelayLevelNextStep::Again
         })
     }
 
@@ -514,7 +514,7 @@ impl ScheduleMessageService {
         (at, max): (i64, i64),
         due_at: i64,
         now: i64,
-        set_back: &mut BTreeMap<i32, ClockRollback>,
+        set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
     ) -> i64 {
         let monotonic = self.clock.monotonic();
         let delay = self.levels.delay_ms(level);
@@ -522,7 +522,7 @@ impl ScheduleMessageService {
         if known.is_none() && due_at <= now + delay + SMALL_STEP_MS {
             return due_at;
         }
-        let known = known.unwrap_or(ClockRollback {
+        let known = known.unwrap_or(DelayLevelClockRollback {
             before: max,
             due: monotonic + Duration::from_millis(delay.unsigned_abs()),
         });
@@ -534,8 +534,8 @@ impl ScheduleMessageService {
     fn deliver(
         &self,
         places: &[(u64, u32)],
-        target: &DeliveryTarget,
-    ) -> Result<u64, DeliveryError> {
+        target: &DueMessageDestination,
+    ) -> Result<u64, DueMessageDeliveryError> {
         let mut bytes = Vec::new();
         let records = self.store.read_records(places, &mut bytes);
         let mut due = Vec::with_capacity(records.len());
@@ -544,7 +544,7 @@ impl ScheduleMessageService {
                 tracing::warn!(position, "a delayed message is no longer in the log");
                 continue;
             };
-            match RecordView::parse(&bytes[record]) {
+            match MessageRecordView::parse(&bytes[record]) {
                 Ok(record) => due.extend(DueMessageDeliverer::restore(
                     record,
                     record.properties.into(),
@@ -570,7 +570,7 @@ impl ScheduleMessageService {
     }
 }
 
-impl ScheduleProgress {
+impl DelayLevelProgress {
     /// Notes that everything up to this position is visible.
     fn mark_visible(&mut self, confirm: u64) {
         while let Some(&(end, level, offset)) = self.unconfirmed.front()

@@ -4,7 +4,7 @@
 //! On every member of a group one thread reads the timer topic into the [`TimerIndex`]. On the
 //! master it also delivers: it sleeps until the next message is due, or until a timer message
 //! arrives. A slave asks its master for its progress (request 60), and continues from there when it
-//! becomes master, or when it acts for its master ([`DeliveryTarget`]).
+//! becomes master, or when it acts for its master ([`DueMessageDestination`]).
 //!
 //! Progress is stored only when the delivered messages are visible and on disk, so none is lost.
 //! After `kill -9`, a power cut or a change of the master, messages that were delivered since the
@@ -21,17 +21,18 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use protocol::body::DataVersion;
 use protocol::message::{
-    RecordView, find_property, java_string_hash, property, remove_property, set_property,
+    MessageRecordView, find_property, java_string_hash, property, remove_property, set_property,
 };
 use store::{
-    AppendPriority, Clock, LastShutdown, MessageArrival, MessageStore, TIMER_DEL_UNIQKEY,
+    Clock, DiskReservePriority, LastShutdown, MessageArrival, MessageStore, TIMER_DEL_UNIQKEY,
     TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver,
-    TimerIndex, TimerProgress, TimerProgressFiles, TimerRecordKind, TimerUnit, UpstreamTimerFiles,
-    timer_dir,
+    TimerIndex, TimerIndexEntry, TimerProgress, TimerProgressFiles, TimerRecordKind,
+    UpstreamTimerFiles, timer_dir,
 };
 
 use super::delivery::{
-    BATCH_MESSAGES, DeliveryError, DeliveryTarget, DueMessage, DueMessageDeliverer, batch_len,
+    BATCH_MESSAGES, DueMessage, DueMessageDeliverer, DueMessageDeliveryError,
+    DueMessageDestination, batch_len,
 };
 
 /// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
@@ -72,7 +73,7 @@ pub struct TimerMessageService {
     index: Mutex<Option<TimerIndex>>,
     /// The progress that is visible to consumers: the response to request 60.
     progress: Mutex<TimerProgress>,
-    signal: Mutex<TimerSignal>,
+    signal: Mutex<TimerThreadSignal>,
     changed: Condvar,
     /// Locked while a batch is delivered.
     delivering: Mutex<()>,
@@ -80,12 +81,12 @@ pub struct TimerMessageService {
 }
 
 #[derive(Default)]
-struct TimerSignal {
+struct TimerThreadSignal {
     /// A field below was changed, or a timer message arrived.
     woken: bool,
     stopped: bool,
     /// Where this broker delivers to; None if another one delivers.
-    target: Option<DeliveryTarget>,
+    target: Option<DueMessageDestination>,
     /// Delivered messages that are not visible yet may have been lost.
     in_doubt: bool,
     /// The progress of another member of the group.
@@ -150,7 +151,7 @@ impl PeerTimerProgress {
 
 /// The next step of the thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TimerStep {
+enum TimerThreadNextStep {
     Idle,
     At(i64),
     Again,
@@ -207,7 +208,7 @@ impl TimerMessageService {
     }
 
     /// Begins the delivery.
-    pub fn deliver_to(&self, target: DeliveryTarget) {
+    pub fn deliver_to(&self, target: DueMessageDestination) {
         self.wake(|signal| signal.target = Some(target));
     }
 
@@ -217,7 +218,7 @@ impl TimerMessageService {
         drop(self.delivering.lock());
     }
 
-    fn wake(&self, tell: impl FnOnce(&mut TimerSignal)) {
+    fn wake(&self, tell: impl FnOnce(&mut TimerThreadSignal)) {
         let mut signal = self.signal.lock();
         tell(&mut signal);
         signal.woken = true;
@@ -378,7 +379,7 @@ impl TimerMessageService {
                 Ok(work) => break work,
                 Err(error) => {
                     tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
-                    if self.back_off(&DeliveryError::Later(String::new())) {
+                    if self.back_off(&DueMessageDeliveryError::Later(String::new())) {
                         return;
                     }
                 }
@@ -388,7 +389,7 @@ impl TimerMessageService {
             let stopped = match self.run_once(&mut work) {
                 Ok(next) => self.wait(next),
                 Err(failure) => {
-                    if !matches!(failure, DeliveryError::Busy(_)) {
+                    if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
                         tracing::warn!(%failure, "cannot deliver timer messages; will try again");
                     }
                     self.back_off(&failure)
@@ -404,11 +405,11 @@ impl TimerMessageService {
     }
 
     /// Sleeps until the given time or until it is woken. Returns whether the thread must end.
-    fn wait(&self, next: TimerStep) -> bool {
+    fn wait(&self, next: TimerThreadNextStep) -> bool {
         let mut signal = self.signal.lock();
-        while next != TimerStep::Again && !signal.woken {
+        while next != TimerThreadNextStep::Again && !signal.woken {
             match next {
-                TimerStep::At(at) => match at - self.clock.now_ms() {
+                TimerThreadNextStep::At(at) => match at - self.clock.now_ms() {
                     rest if rest <= 0 => break,
                     rest => {
                         let rest = rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs();
@@ -416,7 +417,9 @@ impl TimerMessageService {
                             .wait_for(&mut signal, Duration::from_millis(rest));
                     }
                 },
-                TimerStep::Idle | TimerStep::Again => self.changed.wait(&mut signal),
+                TimerThreadNextStep::Idle | TimerThreadNextStep::Again => {
+                    self.changed.wait(&mut signal)
+                }
             }
         }
         signal.woken = false;
@@ -424,16 +427,16 @@ impl TimerMessageService {
     }
 
     /// Pauses after a failure, even if messages arrive. Returns whether the thread must end.
-    fn back_off(&self, failure: &DeliveryError) -> bool {
+    fn back_off(&self, failure: &DueMessageDeliveryError) -> bool {
         let until = Instant::now() + Duration::from_millis(failure.retry_delay_ms().unsigned_abs());
         let mut signal = self.signal.lock();
         while !signal.stopped && !self.changed.wait_until(&mut signal, until).timed_out() {}
         signal.stopped
     }
 
-    fn record(&self, phy_offset: u64) -> Option<TimerUnit> {
+    fn record(&self, phy_offset: u64) -> Option<TimerIndexEntry> {
         let record = self.store.record_at(phy_offset)?;
-        TimerUnit::from_record(&record).map(|(unit, _)| unit)
+        TimerIndexEntry::from_record(&record).map(|(unit, _)| unit)
     }
 
     /// Continues where this broker or Apache's broker stopped.
@@ -501,16 +504,20 @@ impl TimerMessageService {
     fn with_index<T>(
         &self,
         what: impl FnOnce(&mut TimerIndex) -> std::io::Result<T>,
-    ) -> Result<T, DeliveryError> {
+    ) -> Result<T, DueMessageDeliveryError> {
         let mut index = self.index.lock();
-        let index = index
-            .as_mut()
-            .ok_or_else(|| DeliveryError::Later("the timer index is not open".to_owned()))?;
-        what(index).map_err(|error| DeliveryError::Later(format!("the timer index: {error}")))
+        let index = index.as_mut().ok_or_else(|| {
+            DueMessageDeliveryError::Later("the timer index is not open".to_owned())
+        })?;
+        what(index)
+            .map_err(|error| DueMessageDeliveryError::Later(format!("the timer index: {error}")))
     }
 
     /// One step of all tasks of the thread.
-    fn run_once(&self, work: &mut TimerWorkerState) -> Result<TimerStep, DeliveryError> {
+    fn run_once(
+        &self,
+        work: &mut TimerWorkerState,
+    ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
         let (target, in_doubt, heard, expiring, begins_at) = {
             let mut signal = self.signal.lock();
             (
@@ -545,11 +552,11 @@ impl TimerMessageService {
             self.resume_from(work, work.progress)?;
         }
         // A slave that acts for its master does not copy messages to the end of its log.
-        let is_master = matches!(target, Some(DeliveryTarget::OwnLog));
+        let is_master = matches!(target, Some(DueMessageDestination::OwnLog));
         work.target = target;
         let _delivering = delivers.then(|| self.delivering.lock());
         if delivers && self.signal.lock().target.is_none() {
-            return Ok(TimerStep::Again);
+            return Ok(TimerThreadNextStep::Again);
         }
         let now = self.clock.now_ms();
         if delivers && now + SMALL_STEP_MS < work.progress.read_time_ms {
@@ -558,10 +565,10 @@ impl TimerMessageService {
         let more = self.index_arrivals(work, now)?;
         let mut next = match work.target.clone() {
             Some(target) => self.deliver_due(work, now, &target)?,
-            None => TimerStep::Idle,
+            None => TimerThreadNextStep::Idle,
         };
         if more {
-            next = TimerStep::Again;
+            next = TimerThreadNextStep::Again;
         }
         // A slot that is being delivered must not be changed, and earlier copies must be in the
         // index first.
@@ -575,22 +582,22 @@ impl TimerMessageService {
             }
             if !work.to_copy.is_empty() {
                 self.copy_batch(work)?;
-                next = TimerStep::Again;
+                next = TimerThreadNextStep::Again;
             }
         }
         if let Some(sync_at) = self.save(work)? {
             let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
             next = match next {
-                TimerStep::Idle => TimerStep::At(sync_at),
-                TimerStep::At(at) => TimerStep::At(at.min(sync_at)),
-                TimerStep::Again => TimerStep::Again,
+                TimerThreadNextStep::Idle => TimerThreadNextStep::At(sync_at),
+                TimerThreadNextStep::At(at) => TimerThreadNextStep::At(at.min(sync_at)),
+                TimerThreadNextStep::Again => TimerThreadNextStep::Again,
             };
         }
         Ok(next)
     }
 
     /// Uses the progress of the master. This log is a copy of the master's log.
-    fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DeliveryError> {
+    fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let progress = TimerProgress {
             queue_offset: work.heard.queue_offset.min(work.cursor),
             ..work.heard
@@ -609,7 +616,7 @@ impl TimerMessageService {
         &self,
         work: &mut TimerWorkerState,
         progress: TimerProgress,
-    ) -> Result<(), DeliveryError> {
+    ) -> Result<(), DueMessageDeliveryError> {
         let dir = timer_dir(&self.root);
         self.with_index(|index| {
             *index = TimerIndex::open(dir, progress.read_time_ms)?;
@@ -628,7 +635,11 @@ impl TimerMessageService {
     /// All messages that are due before the clock's former time are already delivered, and must not
     /// be delivered again. Messages that are sent from now on may be due in the same period and
     /// have to wait.
-    fn clock_set_back(&self, work: &mut TimerWorkerState, now: i64) -> Result<(), DeliveryError> {
+    fn clock_set_back(
+        &self,
+        work: &mut TimerWorkerState,
+        now: i64,
+    ) -> Result<(), DueMessageDeliveryError> {
         let delivered = work.progress.read_time_ms;
         tracing::warn!(
             seconds = (delivered - now) / 1000,
@@ -647,7 +658,11 @@ impl TimerMessageService {
 
     /// Reads new records of the timer topic into the index. Messages that are overdue are delivered
     /// at once. Returns whether there are more records.
-    fn index_arrivals(&self, work: &mut TimerWorkerState, now: i64) -> Result<bool, DeliveryError> {
+    fn index_arrivals(
+        &self,
+        work: &mut TimerWorkerState,
+        now: i64,
+    ) -> Result<bool, DueMessageDeliveryError> {
         let Some(queue) = self.store.find_queue(TIMER_TOPIC, 0) else {
             return Ok(false);
         };
@@ -688,7 +703,7 @@ impl TimerMessageService {
         for (record, offset) in records.into_iter().zip(from..) {
             let found = record.and_then(|place| {
                 let record = &bytes[place];
-                Some((record, TimerUnit::from_record(record)?))
+                Some((record, TimerIndexEntry::from_record(record)?))
             });
             let Some((record, (unit, replaced))) = found else {
                 gone += 1;
@@ -712,7 +727,7 @@ impl TimerMessageService {
         }
         let mut due = Vec::with_capacity(late.len());
         for record in late {
-            match RecordView::parse(record) {
+            match MessageRecordView::parse(record) {
                 Ok(record) => due.extend(restore(record, now)),
                 Err(error) => tracing::error!(%error, "a timer message cannot be read; dropped"),
             }
@@ -742,8 +757,8 @@ impl TimerMessageService {
         &self,
         work: &mut TimerWorkerState,
         now: i64,
-        target: &DeliveryTarget,
-    ) -> Result<TimerStep, DeliveryError> {
+        target: &DueMessageDestination,
+    ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
         let until = now - precision;
@@ -753,7 +768,9 @@ impl TimerMessageService {
                 Some((due_ms, units)) => self.open_slot(due_ms, units, &work.progress)?,
                 None => {
                     let next = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(next.map_or(TimerStep::Idle, |next| TimerStep::At(next + precision)));
+                    return Ok(next.map_or(TimerThreadNextStep::Idle, |next| {
+                        TimerThreadNextStep::At(next + precision)
+                    }));
                 }
             },
         };
@@ -779,35 +796,36 @@ impl TimerMessageService {
         if progress.read_time_ms >= work.progress.read_time_ms {
             work.advance(end, progress);
         }
-        Ok(TimerStep::Again)
+        Ok(TimerThreadNextStep::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
     fn open_slot(
         &self,
         due_ms: i64,
-        units: Vec<TimerUnit>,
+        units: Vec<TimerIndexEntry>,
         progress: &TimerProgress,
-    ) -> Result<TimerSlot, DeliveryError> {
+    ) -> Result<TimerSlot, DueMessageDeliveryError> {
         let has = |kind| units.iter().any(|unit| unit.kind == kind);
         let (has_deleted, has_rolled) =
             (has(TimerRecordKind::Delete), has(TimerRecordKind::Rolled));
         let mut cancellations = TimerCancellations::default();
         if has_deleted || has_rolled {
-            let wanted = |unit: &&TimerUnit| has_rolled || unit.kind == TimerRecordKind::Delete;
+            let wanted =
+                |unit: &&TimerIndexEntry| has_rolled || unit.kind == TimerRecordKind::Delete;
             let places: Vec<_> = units.iter().filter(wanted).map(place).collect();
             let mut bytes = Vec::new();
             for places in places.chunks(BATCH_MESSAGES) {
                 bytes.clear();
                 let records = self.store.read_records(places, &mut bytes);
                 for record in records.into_iter().flatten() {
-                    if let Ok(record) = RecordView::parse(&bytes[record]) {
+                    if let Ok(record) = MessageRecordView::parse(&bytes[record]) {
                         cancellations.add(record.properties);
                     }
                 }
             }
         }
-        let is_open = |unit: &TimerUnit| {
+        let is_open = |unit: &TimerIndexEntry| {
             unit.kind != TimerRecordKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
         };
         Ok(TimerSlot {
@@ -822,8 +840,8 @@ impl TimerMessageService {
         &self,
         slot: &mut TimerSlot,
         now: i64,
-        target: &DeliveryTarget,
-    ) -> Result<u64, DeliveryError> {
+        target: &DueMessageDestination,
+    ) -> Result<u64, DueMessageDeliveryError> {
         let places: Vec<_> = slot.units[slot.at..]
             .iter()
             .take(BATCH_MESSAGES)
@@ -835,9 +853,9 @@ impl TimerMessageService {
         let (mut due, mut gone) = (Vec::with_capacity(records.len()), 0);
         let slot_ms = slot.due_ms.to_string();
         for record in records {
-            let record = record.and_then(|place| RecordView::parse(&bytes[place]).ok());
+            let record = record.and_then(|place| MessageRecordView::parse(&bytes[place]).ok());
             // If the log was truncated since then, there may be another record at this position.
-            let is_due = |record: &RecordView<'_>| {
+            let is_due = |record: &MessageRecordView<'_>| {
                 record.topic == TIMER_TOPIC.as_bytes()
                     && record.property(TIMER_OUT_MS) == Some(slot_ms.as_bytes())
             };
@@ -862,13 +880,13 @@ impl TimerMessageService {
         &self,
         work: &mut TimerWorkerState,
         log: Range<u64>,
-    ) -> Result<(), DeliveryError> {
+    ) -> Result<(), DueMessageDeliveryError> {
         let from = work.progress.read_time_ms;
         let mut units = self.with_index(|index| index.only_in(from, log))?;
         let bytes = units.iter().map(|unit| unit.size as usize).sum();
         if let Err(error) = self
             .store
-            .check_writable(AppendPriority::Essential, || bytes)
+            .check_writable(DiskReservePriority::Essential, || bytes)
         {
             // A part of the copies would free nothing, and take the room that consumers need.
             tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
@@ -884,7 +902,7 @@ impl TimerMessageService {
     }
 
     /// Copies one batch of these messages to the end of the log.
-    fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DeliveryError> {
+    fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let progress = work.progress;
         work.to_copy
             .retain(|unit| !progress.is_delivered(unit.due_ms, unit.phy_offset));
@@ -894,7 +912,8 @@ impl TimerMessageService {
         let records = self.store.read_records(&places, &mut bytes);
         let mut copies = Vec::with_capacity(records.len());
         for (record, (position, _)) in records.into_iter().zip(&places) {
-            let Some(record) = record.and_then(|at| RecordView::parse(&bytes[at]).ok()) else {
+            let Some(record) = record.and_then(|at| MessageRecordView::parse(&bytes[at]).ok())
+            else {
                 continue;
             };
             let mut properties = record.properties.to_vec();
@@ -914,7 +933,9 @@ impl TimerMessageService {
                 properties,
             ));
         }
-        let end = self.delivery.deliver(&copies, &DeliveryTarget::OwnLog)?;
+        let end = self
+            .delivery
+            .deliver(&copies, &DueMessageDestination::OwnLog)?;
         work.to_copy.drain(..count);
         work.copied_until = work.copied_until.max(end);
         Ok(())
@@ -922,8 +943,13 @@ impl TimerMessageService {
 
     /// Stores the progress that is visible to consumers. Returns when to call it again, if there is
     /// more to store.
-    fn save(&self, work: &mut TimerWorkerState) -> Result<Option<Duration>, DeliveryError> {
-        let io = |error| DeliveryError::Later(format!("the progress of timer messages: {error}"));
+    fn save(
+        &self,
+        work: &mut TimerWorkerState,
+    ) -> Result<Option<Duration>, DueMessageDeliveryError> {
+        let io = |error| {
+            DueMessageDeliveryError::Later(format!("the progress of timer messages: {error}"))
+        };
         work.settle(self.store.confirm_offset());
         let (_, settled) = work.settled;
         if settled != work.noted {
@@ -952,11 +978,11 @@ impl TimerMessageService {
         &self,
         work: &mut TimerWorkerState,
         settled: TimerProgress,
-    ) -> Result<(), DeliveryError> {
+    ) -> Result<(), DueMessageDeliveryError> {
         self.with_index(TimerIndex::sync)?;
         work.files
             .sync(&settled)
-            .map_err(|error| DeliveryError::Later(error.to_string()))?;
+            .map_err(|error| DueMessageDeliveryError::Later(error.to_string()))?;
         self.with_index(|index| index.delete_files_before(settled.read_time_ms))?;
         work.checkpoint = None;
         work.synced = settled;
@@ -964,7 +990,7 @@ impl TimerMessageService {
         Ok(())
     }
 
-    fn close(&self, mut work: TimerWorkerState) -> Result<(), DeliveryError> {
+    fn close(&self, mut work: TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         self.store.drive();
         work.settle(self.store.confirm_offset());
         let (end, settled) = work.settled;
@@ -976,7 +1002,7 @@ impl TimerMessageService {
         if self.store.config().frames.is_none() {
             self.write_for_upstream(&mut work, &settled)
                 .map_err(|error| {
-                    DeliveryError::Later(format!(
+                    DueMessageDeliveryError::Later(format!(
                         "the files of upstream's timer wheel cannot be written: {error}"
                     ))
                 })?;
@@ -1022,7 +1048,7 @@ impl TimerMessageService {
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The message as consumers get it.
-fn restore<'a>(record: RecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
+fn restore<'a>(record: MessageRecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
     let mut properties = record.properties.to_vec();
     if record.property(TIMER_ROLLED_FROM).is_some() {
         remove_property(&mut properties, TIMER_ROLLED_FROM);
@@ -1035,7 +1061,7 @@ fn restore<'a>(record: RecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
     DueMessageDeliverer::restore(record, Cow::Owned(properties))
 }
 
-fn place(unit: &TimerUnit) -> (u64, u32) {
+fn place(unit: &TimerIndexEntry) -> (u64, u32) {
     (unit.phy_offset, unit.size)
 }
 
@@ -1049,7 +1075,7 @@ fn roll_times(properties: &[u8]) -> i64 {
 /// Messages that are due at the same time, in the order in which they were sent.
 struct TimerSlot {
     due_ms: i64,
-    units: Vec<TimerUnit>,
+    units: Vec<TimerIndexEntry>,
     /// Number of delivered messages.
     at: usize,
     cancellations: TimerCancellations,
@@ -1127,9 +1153,9 @@ struct TimerWorkerState {
     /// The same, while the local log has not reached it.
     unproven: Option<PeerTimerProgress>,
     /// Where this broker delivers to; None if another one delivers.
-    target: Option<DeliveryTarget>,
+    target: Option<DueMessageDestination>,
     /// Messages to copy out of a file that should be deleted.
-    to_copy: VecDeque<TimerUnit>,
+    to_copy: VecDeque<TimerIndexEntry>,
     /// End of the last copy.
     copied_until: u64,
 }
@@ -1182,7 +1208,7 @@ impl TimerWorkerState {
     }
 
     /// Whether a record was already delivered before it was read.
-    fn is_delivered(&self, offset: i64, unit: &TimerUnit) -> bool {
+    fn is_delivered(&self, offset: i64, unit: &TimerIndexEntry) -> bool {
         [&self.progress, &self.heard].into_iter().any(|known| {
             offset < known.queue_offset && known.is_delivered(unit.due_ms, unit.phy_offset)
         })

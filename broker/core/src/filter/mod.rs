@@ -96,11 +96,11 @@ impl store::PropertyFilter for SqlExpression {
 /// SQL92 expressions that were read already: pulls name theirs by its text.
 #[derive(Debug, Default)]
 pub struct SqlExpressionCache {
-    known: RwLock<CachedExpressions>,
+    known: RwLock<CachedSqlExpressions>,
 }
 
 #[derive(Debug, Default)]
-struct CachedExpressions {
+struct CachedSqlExpressions {
     by_text: HashMap<Box<str>, Arc<SqlExpression>>,
     bytes: usize,
 }
@@ -121,7 +121,7 @@ impl SqlExpressionCache {
         }
         let mut known = self.known.write();
         if known.bytes + text.len() > MAX_CACHED_BYTES {
-            *known = CachedExpressions::default();
+            *known = CachedSqlExpressions::default();
         }
         let before = known.by_text.insert(text.into(), Arc::clone(&expression));
         if before.is_none() {

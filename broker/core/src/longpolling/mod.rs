@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use protocol::SerializeType;
-use protocol::command::ReplyKey;
+use protocol::command::DetachedReplyTarget;
 use remoting::Connection;
 use smallvec::SmallVec;
 use store::{ConsumeQueue, GetMessageRequest, MessageArrival, MessageStore};
 use tokio::sync::Notify;
 
-pub use self::pops::{PopInterest, SuspendedPopGuard};
+pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
 use crate::filter::SubscriptionFilter;
 use crate::metadata::topic::Topic;
 
@@ -33,10 +33,10 @@ const POP_COUNT_UNIT: usize = 1 << 32;
 
 /// Identifies a queue by its address. The address is valid while a pull has a reference to the
 /// queue.
-type QueueKey = usize;
+type SuspendedPullQueueKey = usize;
 
 /// A checked pull with everything that is needed to run it again later.
-pub struct PullJob {
+pub struct ValidatedPullRequest {
     /// The opaque of the request.
     pub opaque: i32,
     /// The header format of the request.
@@ -65,10 +65,10 @@ pub struct PullJob {
     pub suggest: (i64, i64),
 }
 
-impl PullJob {
+impl ValidatedPullRequest {
     /// What the response repeats from the request.
-    pub fn reply_key(&self) -> ReplyKey {
-        ReplyKey {
+    pub fn reply_key(&self) -> DetachedReplyTarget {
+        DetachedReplyTarget {
             opaque: self.opaque,
             serialize_type: self.serialize_type,
             oneway: false,
@@ -93,7 +93,7 @@ pub struct SuspendedPull {
     /// The connection for the response.
     pub connection: Arc<Connection>,
     /// The pull.
-    pub job: PullJob,
+    pub job: ValidatedPullRequest,
     deadline: Instant,
     id: u64,
 }
@@ -101,9 +101,9 @@ pub struct SuspendedPull {
 #[derive(Default)]
 struct SuspendedPullTable {
     next_id: u64,
-    queues: HashMap<QueueKey, Vec<SuspendedPull>>,
-    deadlines: BTreeMap<(Instant, u64), QueueKey>,
-    connections: HashMap<u64, SmallVec<[(u64, QueueKey); 4]>>,
+    queues: HashMap<SuspendedPullQueueKey, Vec<SuspendedPull>>,
+    deadlines: BTreeMap<(Instant, u64), SuspendedPullQueueKey>,
+    connections: HashMap<u64, SmallVec<[(u64, SuspendedPullQueueKey); 4]>>,
 }
 
 /// All waiting pulls.
@@ -116,7 +116,7 @@ pub struct PullRequestHoldService {
     earlier: Notify,
 }
 
-fn key(queue: &Arc<ConsumeQueue>) -> QueueKey {
+fn key(queue: &Arc<ConsumeQueue>) -> SuspendedPullQueueKey {
     Arc::as_ptr(queue) as usize
 }
 
@@ -135,9 +135,9 @@ impl PullRequestHoldService {
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
-        job: PullJob,
+        job: ValidatedPullRequest,
         deadline: Instant,
-    ) -> Option<PullJob> {
+    ) -> Option<ValidatedPullRequest> {
         let mut table = self.table.lock();
         // The pull is counted before the queue is checked. If a message arrives after the check,
         // its thread sees the count and waits for the lock.
@@ -284,7 +284,7 @@ impl PullRequestHoldService {
 }
 
 impl SuspendedPullTable {
-    fn take(&mut self, queue: QueueKey, id: u64) -> Option<SuspendedPull> {
+    fn take(&mut self, queue: SuspendedPullQueueKey, id: u64) -> Option<SuspendedPull> {
         let waiting = self.queues.get_mut(&queue)?;
         let at = waiting.iter().position(|h| h.id == id)?;
         let held = waiting.swap_remove(at);

@@ -21,7 +21,7 @@ const MAX_POPS_TOTAL: usize = 100_000;
 
 /// What a pop waits for.
 #[derive(Clone, Debug)]
-pub struct PopInterest {
+pub struct SuspendedPopCriteria {
     /// The consumer group.
     pub group: Box<str>,
     /// The topic.
@@ -37,7 +37,7 @@ pub struct PopInterest {
 #[derive(Debug)]
 struct SuspendedPop {
     id: u64,
-    wanted: PopInterest,
+    wanted: SuspendedPopCriteria,
     is_woken: AtomicBool,
     woken: Notify,
 }
@@ -64,7 +64,7 @@ struct SuspendedPopTable {
 
 impl SuspendedPopTable {
     fn remove(&mut self, waiting: &SuspendedPop) -> bool {
-        let PopInterest { topic, group, .. } = &waiting.wanted;
+        let SuspendedPopCriteria { topic, group, .. } = &waiting.wanted;
         let Some(groups) = self.topics.get_mut(topic) else {
             return false;
         };
@@ -87,7 +87,7 @@ impl SuspendedPopTable {
         &mut self,
         topic: &str,
         group: &str,
-        mut is_for: impl FnMut(&PopInterest) -> bool,
+        mut is_for: impl FnMut(&SuspendedPopCriteria) -> bool,
     ) -> Option<()> {
         let of_group = self.topics.get(topic)?.get(group)?;
         let first = of_group.values().find(|waiting| is_for(&waiting.wanted))?;
@@ -125,7 +125,7 @@ impl Drop for SuspendedPopGuard<'_> {
                 .fetch_sub(POP_COUNT_UNIT, Ordering::Relaxed);
         }
         if self.waiting.is_woken.load(Ordering::Acquire) {
-            let PopInterest { topic, group, .. } = &self.waiting.wanted;
+            let SuspendedPopCriteria { topic, group, .. } = &self.waiting.wanted;
             self.service.wake_pop(topic, group);
         }
     }
@@ -134,7 +134,7 @@ impl Drop for SuspendedPopGuard<'_> {
 impl PullRequestHoldService {
     /// Registers a pop. Look for messages after this call, and then wait. Returns `None` if too
     /// many pops are waiting.
-    pub fn register_pop(&self, wanted: PopInterest) -> Option<SuspendedPopGuard<'_>> {
+    pub fn register_pop(&self, wanted: SuspendedPopCriteria) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
         let of_group = table
             .topics
@@ -154,7 +154,7 @@ impl PullRequestHoldService {
             is_woken: AtomicBool::new(false),
             woken: Notify::new(),
         });
-        let PopInterest { topic, group, .. } = &waiting.wanted;
+        let SuspendedPopCriteria { topic, group, .. } = &waiting.wanted;
         let groups = table.topics.entry(topic.clone()).or_default();
         let of_group = groups.entry(group.clone()).or_default();
         of_group.insert(id, Arc::clone(&waiting));
@@ -234,7 +234,7 @@ impl PullRequestHoldService {
                 continue;
             };
             let names: Vec<Box<str>> = groups.keys().cloned().collect();
-            let is_for = |wanted: &PopInterest| {
+            let is_for = |wanted: &SuspendedPopCriteria| {
                 let queue = wanted.queue_id;
                 queue.is_none_or(|queue| queue == arrival.queue.queue_id())
                     && store.matches_arrival(arrival, &wanted.filter.as_filter())

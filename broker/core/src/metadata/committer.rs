@@ -1,6 +1,6 @@
 //! Decides changes of topics, consumer groups and users before the broker shows them.
 //!
-//! A broker with its own files decides alone ([`LocalFileCommitter`]). The members of a dledger
+//! A broker with its own files decides alone ([`LocalMetadataCommitter`]). The members of a dledger
 //! group commit each change to their log (`dledger::metadata`). The managers of topics, groups and
 //! users only use the trait [`MetadataCommitter`].
 
@@ -16,7 +16,7 @@ use crate::access::users::User;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::topic::validate_name;
 
-/// Version of the encoding of [`MetadataChanges`], in its first byte.
+/// Version of the encoding of [`MetadataChangeBatch`], in its first byte.
 const VERSION: u8 = 1;
 
 /// A consumer group: its settings, and for each topic what a 5.x tool has forbidden (353).
@@ -31,7 +31,7 @@ pub struct SubscriptionGroupRow {
 
 /// A deleted group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeletedGroup {
+pub struct DeletedSubscriptionGroup {
     /// Its name.
     pub name: String,
     /// Whether its consumer offsets are deleted, too.
@@ -42,7 +42,7 @@ pub struct DeletedGroup {
 /// ones.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct MetadataChanges {
+pub struct MetadataChangeBatch {
     /// Created or changed topics.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicConfig>,
@@ -54,7 +54,7 @@ pub struct MetadataChanges {
     pub groups: Vec<SubscriptionGroupRow>,
     /// Deleted groups.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub deleted_groups: Vec<DeletedGroup>,
+    pub deleted_groups: Vec<DeletedSubscriptionGroup>,
     /// Created or changed users.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<User>,
@@ -72,7 +72,7 @@ pub fn json_size(row: &impl Serialize) -> u64 {
     serde_json::to_vec(row).map_or(0, |text| text.len() as u64)
 }
 
-impl MetadataChanges {
+impl MetadataChangeBatch {
     /// Changes that create or replace these topics.
     pub fn of_topics(topics: impl IntoIterator<Item = TopicConfig>) -> Self {
         Self {
@@ -197,7 +197,7 @@ impl MetadataChanges {
 
 /// A point in time for [`MetadataCommitter::wait_committed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MetadataVersion {
+pub struct MetadataCommitPoint {
     /// Incremented each time the outcome of changes becomes unknown.
     pub era: u64,
 }
@@ -207,7 +207,7 @@ pub struct MetadataVersion {
 #[error(
     "the group changes its leader, or too few of its members answer: it is not known whether this change is made"
 )]
-pub struct CommitUnknown;
+pub struct MetadataCommitUnknown;
 
 /// Why a change was not made, or why that is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -217,11 +217,12 @@ pub enum MetadataCommitError {
     NotTaken(#[from] PutError),
     /// It is unknown whether the change will be made.
     #[error(transparent)]
-    InDoubt(#[from] CommitUnknown),
+    InDoubt(#[from] MetadataCommitUnknown),
 }
 
 /// The future that [`MetadataCommitter::wait_committed`] returns.
-pub type CommitFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CommitUnknown>> + Send + 'a>>;
+pub type MetadataCommitFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<(), MetadataCommitUnknown>> + Send + 'a>>;
 
 /// Decides changes of topics, groups and users, and makes them durable.
 pub trait MetadataCommitter: Send + Sync {
@@ -235,30 +236,30 @@ pub trait MetadataCommitter: Send + Sync {
 
     /// Accepts changes. The caller holds the lock of its table, and shows the changes before it
     /// releases the lock.
-    fn propose(&self, changes: MetadataChanges) -> Result<(), MetadataCommitError>;
+    fn propose(&self, changes: MetadataChangeBatch) -> Result<(), MetadataCommitError>;
 
     /// The current point in time, for [`MetadataCommitter::wait_committed`].
-    fn current_version(&self) -> MetadataVersion;
+    fn current_version(&self) -> MetadataCommitPoint;
 
     /// Whether all changes so far are durable, and no outcome has become unknown since then.
-    fn is_committed(&self, since: MetadataVersion) -> bool;
+    fn is_committed(&self, since: MetadataCommitPoint) -> bool;
 
     /// Waits until all changes so far are durable. Fails if the outcome of one has become unknown
     /// since then.
-    fn wait_committed(&self, since: MetadataVersion) -> CommitFuture<'_>;
+    fn wait_committed(&self, since: MetadataCommitPoint) -> MetadataCommitFuture<'_>;
 }
 
 /// For a broker that decides alone: a change is durable when its file is written.
-pub struct LocalFileCommitter(Arc<ConfigFileWriter>);
+pub struct LocalMetadataCommitter(Arc<ConfigFileWriter>);
 
-impl LocalFileCommitter {
+impl LocalMetadataCommitter {
     /// `saver` is the thread that writes the files.
     pub fn new(saver: Arc<ConfigFileWriter>) -> Self {
         Self(saver)
     }
 }
 
-impl MetadataCommitter for LocalFileCommitter {
+impl MetadataCommitter for LocalMetadataCommitter {
     fn is_shared(&self) -> bool {
         false
     }
@@ -267,21 +268,21 @@ impl MetadataCommitter for LocalFileCommitter {
         false
     }
 
-    fn propose(&self, _changes: MetadataChanges) -> Result<(), MetadataCommitError> {
+    fn propose(&self, _changes: MetadataChangeBatch) -> Result<(), MetadataCommitError> {
         Ok(())
     }
 
-    fn current_version(&self) -> MetadataVersion {
-        MetadataVersion { era: 0 }
+    fn current_version(&self) -> MetadataCommitPoint {
+        MetadataCommitPoint { era: 0 }
     }
 
-    fn is_committed(&self, _since: MetadataVersion) -> bool {
+    fn is_committed(&self, _since: MetadataCommitPoint) -> bool {
         self.0.is_idle()
     }
 
     /// If a file cannot be written, the response is delayed only for a short time. The saver logs
     /// the error and tries again.
-    fn wait_committed(&self, _since: MetadataVersion) -> CommitFuture<'_> {
+    fn wait_committed(&self, _since: MetadataCommitPoint) -> MetadataCommitFuture<'_> {
         Box::pin(async {
             if !self.0.is_idle() {
                 let saver = Arc::clone(&self.0);
@@ -302,14 +303,14 @@ mod tests {
 
     #[test]
     fn changes_are_read_back_and_those_of_another_version_are_not() {
-        let changes = MetadataChanges {
+        let changes = MetadataChangeBatch {
             topics: vec![topic("T", 4)],
             deleted_topics: vec!["U".to_owned()],
             groups: vec![SubscriptionGroupRow {
                 config: SubscriptionGroupConfig::new("g"),
                 forbidden: BTreeMap::from([("T".to_owned(), 4)]),
             }],
-            deleted_groups: vec![DeletedGroup {
+            deleted_groups: vec![DeletedSubscriptionGroup {
                 name: "h".to_owned(),
                 offsets: true,
             }],
@@ -318,18 +319,18 @@ mod tests {
             whole: true,
         };
         let mut bytes = changes.encode();
-        assert_eq!(MetadataChanges::decode(&bytes), Some(changes));
-        assert_eq!(MetadataChanges::decode(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(MetadataChangeBatch::decode(&bytes), Some(changes));
+        assert_eq!(MetadataChangeBatch::decode(&bytes[..bytes.len() - 1]), None);
         bytes[0] += 1;
-        assert_eq!(MetadataChanges::decode(&bytes), None);
-        assert_eq!(MetadataChanges::decode(&[]), None);
-        let outside = MetadataChanges::of_topics([topic("../T", 4), topic("T", 4)]);
+        assert_eq!(MetadataChangeBatch::decode(&bytes), None);
+        assert_eq!(MetadataChangeBatch::decode(&[]), None);
+        let outside = MetadataChangeBatch::of_topics([topic("../T", 4), topic("T", 4)]);
         assert_eq!(
-            MetadataChanges::decode(&outside.encode()),
-            Some(MetadataChanges::of_topics([topic("T", 4)]))
+            MetadataChangeBatch::decode(&outside.encode()),
+            Some(MetadataChangeBatch::of_topics([topic("T", 4)]))
         );
         assert_eq!(
-            MetadataChanges::default().encode(),
+            MetadataChangeBatch::default().encode(),
             [&[VERSION], &b"{}"[..]].concat()
         );
     }

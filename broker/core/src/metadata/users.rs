@@ -17,12 +17,12 @@ use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 use store::Clock;
 
-use crate::access::users::{CompiledUser, User};
-use crate::access::{AccessDenied, AccessRequest, DenialCounters};
+use crate::access::users::{CompiledAclUser, User};
+use crate::access::{AccessDenied, AclCheckRequest, AclDenialCounters};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::committer::{
-    MetadataChanges, MetadataCommitError, MetadataCommitter, json_size,
+    MetadataChangeBatch, MetadataCommitError, MetadataCommitter, json_size,
 };
 use crate::node::settings::AuthSettings;
 
@@ -37,18 +37,18 @@ pub struct UserTable {
 }
 
 type UsersByName =
-    std::collections::HashMap<Arc<str>, Arc<CompiledUser>, foldhash::fast::RandomState>;
+    std::collections::HashMap<Arc<str>, Arc<CompiledAclUser>, foldhash::fast::RandomState>;
 
 /// Users, ready for decisions.
 #[derive(Clone, Default)]
-struct CompiledUserTable {
+struct CompiledAclUserTable {
     /// Differs from that of all tables that were in force before.
     generation: u64,
     data_version: DataVersion,
     accounts: UsersByName,
 }
 
-impl CompiledUserTable {
+impl CompiledAclUserTable {
     fn of(data_version: DataVersion, users: impl IntoIterator<Item = User>) -> Self {
         let mut table = Self {
             data_version,
@@ -61,7 +61,7 @@ impl CompiledUserTable {
     fn put(&mut self, user: User) {
         let name = user.username.as_str().into();
         self.accounts
-            .insert(name, Arc::new(CompiledUser::new(user)));
+            .insert(name, Arc::new(CompiledAclUser::new(user)));
     }
 
     fn users(&self) -> Vec<User> {
@@ -105,11 +105,11 @@ pub struct UserManager {
     settings: AuthSettings,
     /// The super users of the configuration.
     configured: UsersByName,
-    table: ArcSwap<CompiledUserTable>,
+    table: ArcSwap<CompiledAclUserTable>,
     /// Held during each change.
     changing: Mutex<()>,
     /// Refused requests.
-    pub refusals: DenialCounters,
+    pub refusals: AclDenialCounters,
 }
 
 impl UserManager {
@@ -132,14 +132,14 @@ impl UserManager {
             saver,
             clock,
             agreement,
-            configured: CompiledUserTable::of(DataVersion::default(), settings.users.clone())
+            configured: CompiledAclUserTable::of(DataVersion::default(), settings.users.clone())
                 .accounts,
             settings,
             table: ArcSwap::default(),
             changing: Mutex::default(),
-            refusals: DenialCounters::default(),
+            refusals: AclDenialCounters::default(),
         };
-        manager.show(CompiledUserTable::of(stored.data_version, stored.users));
+        manager.show(CompiledAclUserTable::of(stored.data_version, stored.users));
         Ok(manager)
     }
 
@@ -151,7 +151,7 @@ impl UserManager {
         from: IpAddr,
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> AccessRequest<'a>,
+        wanted: impl FnOnce() -> AclCheckRequest<'a>,
     ) -> Result<(), AccessDenied> {
         let AuthSettings {
             authorizes,
@@ -176,7 +176,7 @@ impl UserManager {
         &self,
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-    ) -> Result<Arc<CompiledUser>, AccessDenied> {
+    ) -> Result<Arc<CompiledAclUser>, AccessDenied> {
         let name = access_key
             .filter(|key| !key.is_empty())
             .ok_or(AccessDenied::Unsigned)?;
@@ -193,7 +193,7 @@ impl UserManager {
     }
 
     /// The user with this name.
-    pub fn find(&self, name: &str) -> Option<Arc<CompiledUser>> {
+    pub fn find(&self, name: &str) -> Option<Arc<CompiledAclUser>> {
         let table = self.table.load();
         table
             .accounts
@@ -204,7 +204,7 @@ impl UserManager {
 
     /// All users, by name, with those of the configuration.
     pub fn all(&self) -> Vec<User> {
-        let mut table = CompiledUserTable::clone(&self.table.load());
+        let mut table = CompiledAclUserTable::clone(&self.table.load());
         for (name, account) in &self.configured {
             let entry = table.accounts.entry(Arc::clone(name));
             entry.or_insert_with(|| Arc::clone(account));
@@ -226,11 +226,11 @@ impl UserManager {
         if after.as_ref() == before {
             return Ok(());
         }
-        let mut table = CompiledUserTable::clone(&self.table.load());
+        let mut table = CompiledAclUserTable::clone(&self.table.load());
         match after {
             Some(user) => {
                 self.agreement
-                    .propose(MetadataChanges::of_users([user.clone()]))?;
+                    .propose(MetadataChangeBatch::of_users([user.clone()]))?;
                 table.put(user);
             }
             None if self.configured.contains_key(name) => {
@@ -239,9 +239,9 @@ impl UserManager {
                 )));
             }
             None => {
-                self.agreement.propose(MetadataChanges {
+                self.agreement.propose(MetadataChangeBatch {
                     deleted_users: vec![name.to_owned()],
-                    ..MetadataChanges::default()
+                    ..MetadataChangeBatch::default()
                 })?;
                 table.accounts.remove(name);
             }
@@ -253,14 +253,14 @@ impl UserManager {
     /// Creates those of these users that do not exist. Returns their number.
     pub fn add_missing(&self, users: Vec<User>) -> Result<usize, MetadataCommitError> {
         let _one = self.changing.lock();
-        let mut table = CompiledUserTable::clone(&self.table.load());
+        let mut table = CompiledAclUserTable::clone(&self.table.load());
         let mut missing = users;
         missing.retain(|user| self.find(&user.username).is_none());
         if missing.is_empty() {
             return Ok(0);
         }
         self.agreement
-            .propose(MetadataChanges::of_users(missing.clone()))?;
+            .propose(MetadataChangeBatch::of_users(missing.clone()))?;
         let count = missing.len();
         missing.into_iter().for_each(|user| table.put(user));
         self.changed(table);
@@ -268,12 +268,12 @@ impl UserManager {
     }
 
     /// Shows changes that were committed by another leader.
-    pub fn apply_committed(&self, changes: &[MetadataChanges]) {
-        if !changes.iter().any(MetadataChanges::touches_users) {
+    pub fn apply_committed(&self, changes: &[MetadataChangeBatch]) {
+        if !changes.iter().any(MetadataChangeBatch::touches_users) {
             return;
         }
         let _one = self.changing.lock();
-        let mut table = CompiledUserTable::clone(&self.table.load());
+        let mut table = CompiledAclUserTable::clone(&self.table.load());
         for changes in changes {
             changes
                 .users
@@ -292,7 +292,7 @@ impl UserManager {
     pub fn restore(&self, shown: impl FnOnce() -> Vec<User>) {
         let _one = self.changing.lock();
         let version = self.data_version();
-        self.changed(CompiledUserTable::of(version, shown()));
+        self.changed(CompiledAclUserTable::of(version, shown()));
     }
 
     /// All users of the table.
@@ -302,7 +302,7 @@ impl UserManager {
 
     /// The text of the file for these users.
     pub fn encode_file<'a>(&self, agreed: impl Iterator<Item = &'a User>) -> String {
-        CompiledUserTable::of(self.data_version(), agreed.cloned()).text()
+        CompiledAclUserTable::of(self.data_version(), agreed.cloned()).text()
     }
 
     /// The version of the table, which grows with each change.
@@ -337,7 +337,7 @@ impl UserManager {
     pub fn sync_from_master(&self, master: UserTable) {
         let _one = self.changing.lock();
         if self.data_version() != master.data_version {
-            self.show(CompiledUserTable::of(master.data_version, master.users));
+            self.show(CompiledAclUserTable::of(master.data_version, master.users));
             self.save();
         }
     }
@@ -346,7 +346,7 @@ impl UserManager {
     /// [`crate::metadata::topic::TopicConfigManager::recover_from_slave`].
     pub fn recover_from_slave(&self, slave: UserTable, whole: bool) {
         let _one = self.changing.lock();
-        let mut table = CompiledUserTable::clone(&self.table.load());
+        let mut table = CompiledAclUserTable::clone(&self.table.load());
         let counter = table.data_version.counter;
         if !whole && counter >= slave.data_version.counter {
             return;
@@ -357,13 +357,13 @@ impl UserManager {
         self.changed(table);
     }
 
-    fn changed(&self, mut table: CompiledUserTable) {
+    fn changed(&self, mut table: CompiledAclUserTable) {
         table.data_version.next_version(self.clock.now_ms());
         self.show(table);
         self.save();
     }
 
-    fn show(&self, mut table: CompiledUserTable) {
+    fn show(&self, mut table: CompiledAclUserTable) {
         static GENERATION: AtomicU64 = AtomicU64::new(1);
         table.generation = GENERATION.fetch_add(1, Ordering::Relaxed);
         self.table.store(Arc::new(table));
@@ -385,7 +385,7 @@ mod tests {
     use protocol::body::UserInfo;
 
     use super::*;
-    use crate::metadata::committer::LocalFileCommitter;
+    use crate::metadata::committer::LocalMetadataCommitter;
 
     fn open(directory: &std::path::Path, saver: &Arc<ConfigFileWriter>) -> UserManager {
         let settings = AuthSettings {
@@ -394,7 +394,7 @@ mod tests {
             without_user: vec![31],
             without_permission: vec![30, 31],
         };
-        let agreement = Arc::new(LocalFileCommitter::new(Arc::clone(saver)));
+        let agreement = Arc::new(LocalMetadataCommitter::new(Arc::clone(saver)));
         let clock = Arc::new(store::SystemClock);
         let path = directory.join("users.json");
         UserManager::load(path, settings, Arc::clone(saver), clock, agreement).unwrap()
@@ -460,9 +460,9 @@ mod tests {
         create(&users, "a");
         let here = "::1".parse().unwrap();
         let decide = |request, user| {
-            let wanted = || AccessRequest {
+            let wanted = || AclCheckRequest {
                 super_user: true,
-                ..AccessRequest::default()
+                ..AclCheckRequest::default()
             };
             users.authorize(request, here, user, |_| true, wanted)
         };

@@ -21,8 +21,8 @@ use store::Clock;
 use tokio::sync::Notify;
 
 use self::metrics::BrokerMetrics;
-use self::registrar::Registrar;
-use self::role::{ReplicaRole, RoleState, RoleWatch};
+use self::registrar::NamesrvRegistrar;
+use self::role::{ReplicaRole, ReplicaRoleState, ReplicaRoleWatch};
 use self::stats::BrokerStatsManager;
 use crate::access::plain::PlainAcl;
 use crate::config_file;
@@ -34,7 +34,7 @@ const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
 /// The phase of the broker between start and stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum LifecyclePhase {
+pub enum BrokerLifecyclePhase {
     /// Opening the store.
     Starting = 0,
     /// Serving all requests.
@@ -52,13 +52,13 @@ pub struct BrokerNode {
     /// The clock, which tests can replace.
     pub clock: Arc<dyn Clock>,
     /// Its role in its group.
-    pub role: RoleWatch,
+    pub role: ReplicaRoleWatch,
     /// Upstream's statistics.
     pub stats: Arc<BrokerStatsManager>,
     /// Counters of `/metrics`.
     pub metrics: Arc<BrokerMetrics>,
     /// Requests registrations with the name servers.
-    pub registrar: Registrar,
+    pub registrar: NamesrvRegistrar,
     /// Certificates, and whether connections are encrypted.
     pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
@@ -95,11 +95,11 @@ pub struct BrokerNodeParts {
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The first role.
-    pub role: RoleState,
+    pub role: ReplicaRoleState,
     /// Upstream's statistics.
     pub stats: Arc<BrokerStatsManager>,
     /// Requests registrations with the name servers.
-    pub registrar: Registrar,
+    pub registrar: NamesrvRegistrar,
     /// Certificates, and whether connections are encrypted.
     pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
@@ -127,7 +127,7 @@ impl BrokerNode {
         let raw = &settings.raw;
         let store_host = SocketAddr::new(settings.advertised, listen_address.port());
         Self {
-            role: RoleWatch::new(role),
+            role: ReplicaRoleWatch::new(role),
             stats,
             metrics: Arc::new(BrokerMetrics::default()),
             registrar,
@@ -147,7 +147,7 @@ impl BrokerNode {
             unique_key_prefix: unique_key_prefix(settings.advertised),
             unique_key_counter: AtomicU32::new(0),
             in_memory_total: store::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
-            phase: AtomicU8::new(LifecyclePhase::Starting as u8),
+            phase: AtomicU8::new(BrokerLifecyclePhase::Starting as u8),
             open_connections: AtomicUsize::new(0),
             connection_closed: Notify::new(),
             settings,
@@ -218,17 +218,17 @@ impl BrokerNode {
     }
 
     /// The current phase.
-    pub fn phase(&self) -> LifecyclePhase {
+    pub fn phase(&self) -> BrokerLifecyclePhase {
         match self.phase.load(Ordering::Acquire) {
-            0 => LifecyclePhase::Starting,
-            1 => LifecyclePhase::Running,
-            2 => LifecyclePhase::Draining,
-            _ => LifecyclePhase::Stopped,
+            0 => BrokerLifecyclePhase::Starting,
+            1 => BrokerLifecyclePhase::Running,
+            2 => BrokerLifecyclePhase::Draining,
+            _ => BrokerLifecyclePhase::Stopped,
         }
     }
 
     /// Enters a phase. Returns false if the broker is already in this phase or a later one.
-    pub fn enter(&self, phase: LifecyclePhase) -> bool {
+    pub fn enter(&self, phase: BrokerLifecyclePhase) -> bool {
         self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 

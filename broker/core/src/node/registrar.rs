@@ -12,7 +12,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the registration thread.
-pub enum RegistrarCommand {
+pub enum NamesrvRegistrarCommand {
     /// These topics have changed. The number counts such requests.
     Topics(Vec<String>, u64),
     /// A send has created this topic. Create it on every other master of the cluster, too.
@@ -25,14 +25,14 @@ pub enum RegistrarCommand {
 
 /// Requests registrations. It is cheap to clone and never blocks.
 #[derive(Clone)]
-pub struct Registrar {
-    commands: mpsc::UnboundedSender<RegistrarCommand>,
-    state: Arc<RegistrationState>,
+pub struct NamesrvRegistrar {
+    commands: mpsc::UnboundedSender<NamesrvRegistrarCommand>,
+    state: Arc<NamesrvRegistrationState>,
 }
 
-impl std::fmt::Debug for Registrar {
+impl std::fmt::Debug for NamesrvRegistrar {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Registrar")
+        f.debug_struct("NamesrvRegistrar")
             .field("state", &self.state)
             .finish_non_exhaustive()
     }
@@ -40,7 +40,7 @@ impl std::fmt::Debug for Registrar {
 
 /// What other threads may know about registrations.
 #[derive(Debug, Default)]
-pub struct RegistrationState {
+pub struct NamesrvRegistrationState {
     /// Number of name servers that accepted the last registration.
     pub registered: AtomicUsize,
     /// Number of name servers whose address is known.
@@ -57,7 +57,7 @@ pub struct RegistrationState {
     pub last_error: Mutex<Option<String>>,
 }
 
-impl RegistrationState {
+impl NamesrvRegistrationState {
     /// Number of name servers that accepted the last registration.
     pub fn registered(&self) -> usize {
         self.registered.load(Ordering::Acquire)
@@ -80,24 +80,24 @@ impl RegistrationState {
 }
 
 /// The data for the registration thread, before it is started.
-pub struct RegistrarReceiver {
+pub struct NamesrvRegistrarReceiver {
     /// Requests to the thread.
-    pub commands: mpsc::UnboundedReceiver<RegistrarCommand>,
+    pub commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>,
     /// The state that the thread updates.
-    pub state: Arc<RegistrationState>,
+    pub state: Arc<NamesrvRegistrationState>,
 }
 
-impl Registrar {
+impl NamesrvRegistrar {
     /// Creates the handle, and the data for the thread.
-    pub fn new() -> (Self, RegistrarReceiver) {
+    pub fn new() -> (Self, NamesrvRegistrarReceiver) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let state = Arc::new(RegistrationState::default());
+        let state = Arc::new(NamesrvRegistrationState::default());
         (
             Self {
                 commands: sender,
                 state: Arc::clone(&state),
             },
-            RegistrarReceiver {
+            NamesrvRegistrarReceiver {
                 commands: receiver,
                 state,
             },
@@ -107,7 +107,9 @@ impl Registrar {
     /// Reports that these topics are new or have changed. They are registered at once.
     pub fn topics_changed(&self, topics: Vec<String>) {
         let number = self.state.asked.fetch_add(1, Ordering::AcqRel) + 1;
-        let _ = self.commands.send(RegistrarCommand::Topics(topics, number));
+        let _ = self
+            .commands
+            .send(NamesrvRegistrarCommand::Topics(topics, number));
     }
 
     /// Whether every registered name server has all topic changes so far.
@@ -134,23 +136,27 @@ impl Registrar {
     /// Reports that a send has created this topic. It is then created on every other master of the
     /// cluster, too.
     pub fn created_by_send(&self, topic: TopicConfig) {
-        let _ = self.commands.send(RegistrarCommand::Spread(topic));
+        let _ = self.commands.send(NamesrvRegistrarCommand::Spread(topic));
     }
 
     /// Requests a complete registration now.
     pub fn register_all(&self) {
-        let _ = self.commands.send(RegistrarCommand::All);
+        let _ = self.commands.send(NamesrvRegistrarCommand::All);
     }
 
     /// The state of registrations.
-    pub fn state(&self) -> &Arc<RegistrationState> {
+    pub fn state(&self) -> &Arc<NamesrvRegistrationState> {
         &self.state
     }
 
     /// Unregisters from every name server and ends the thread. Later requests are ignored.
     pub async fn stop(&self) {
         let (done, wait) = oneshot::channel();
-        if self.commands.send(RegistrarCommand::Stop(done)).is_ok() {
+        if self
+            .commands
+            .send(NamesrvRegistrarCommand::Stop(done))
+            .is_ok()
+        {
             let _ = wait.await;
         }
     }

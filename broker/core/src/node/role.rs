@@ -42,7 +42,7 @@ pub struct MasterAddress {
 
 /// A role with its details. It is replaced as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RoleState {
+pub struct ReplicaRoleState {
     /// Master, slave, or undecided.
     pub role: ReplicaRole,
     /// The id for registrations: 0 for a master, 1 or higher for a slave, -1 while undecided.
@@ -55,7 +55,7 @@ pub struct RoleState {
     pub term: u64,
 }
 
-impl RoleState {
+impl ReplicaRoleState {
     /// The role according to the configuration.
     pub fn configured(config: &BrokerConfig) -> Self {
         if config.enable_dleger_commit_log {
@@ -86,15 +86,15 @@ impl RoleState {
 
 /// Holds the current role and notifies of changes.
 #[derive(Debug)]
-pub struct RoleWatch {
-    now: watch::Sender<Arc<RoleState>>,
-    /// [`RoleState::role`] as an atomic, for reads in every request.
+pub struct ReplicaRoleWatch {
+    now: watch::Sender<Arc<ReplicaRoleState>>,
+    /// [`ReplicaRoleState::role`] as an atomic, for reads in every request.
     role: AtomicU8,
 }
 
-impl RoleWatch {
+impl ReplicaRoleWatch {
     /// Begins with this role.
-    pub fn new(first: RoleState) -> Self {
+    pub fn new(first: ReplicaRoleState) -> Self {
         Self {
             role: AtomicU8::new(first.role as u8),
             now: watch::Sender::new(Arc::new(first)),
@@ -102,7 +102,7 @@ impl RoleWatch {
     }
 
     /// The current role with its details.
-    pub fn current(&self) -> Arc<RoleState> {
+    pub fn current(&self) -> Arc<ReplicaRoleState> {
         Arc::clone(&self.now.borrow())
     }
 
@@ -116,14 +116,14 @@ impl RoleWatch {
     }
 
     /// Sets the role. Subscribers are notified if it has changed.
-    pub fn set(&self, next: RoleState) {
+    pub fn set(&self, next: ReplicaRoleState) {
         self.update(|now| *now = next);
     }
 
     /// Changes a part of the role under the lock.
-    pub fn update(&self, change: impl FnOnce(&mut RoleState)) {
+    pub fn update(&self, change: impl FnOnce(&mut ReplicaRoleState)) {
         self.now.send_if_modified(|now| {
-            let mut next = RoleState::clone(now);
+            let mut next = ReplicaRoleState::clone(now);
             change(&mut next);
             let changed = **now != next;
             if changed {
@@ -135,7 +135,7 @@ impl RoleWatch {
     }
 
     /// Receives every change of the role.
-    pub fn subscribe(&self) -> watch::Receiver<Arc<RoleState>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<ReplicaRoleState>> {
         self.now.subscribe()
     }
 }
@@ -146,14 +146,14 @@ mod tests {
 
     #[test]
     fn only_a_change_is_told() {
-        let slave = RoleState {
+        let slave = ReplicaRoleState {
             role: ReplicaRole::Slave,
             broker_id: 1,
             sync: false,
             master: MasterAddress::default(),
             term: 0,
         };
-        let holder = RoleWatch::new(slave.clone());
+        let holder = ReplicaRoleWatch::new(slave.clone());
         let mut told = holder.subscribe();
         holder.set(slave);
         assert!(!told.has_changed().unwrap());

@@ -1,8 +1,8 @@
 //! Statistics of the broker: by topic and group for VIEW_BROKER_STATS_DATA (315), and totals for
 //! the runtime information (28).
 //!
-//! Requests only change atomics, through handles ([`TopicStats`], [`GroupStats`]) that are looked
-//! up once. Once a second `tick` stores samples, from which the rates are computed.
+//! Requests only change atomics, through handles ([`TopicStats`], [`ConsumerGroupGetStats`]) that
+//! are looked up once. Once a second `tick` stores samples, from which the rates are computed.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -188,7 +188,7 @@ pub struct TopicStats {
 
 /// Handle of the counters of a group on a topic.
 #[derive(Debug, Default, Clone)]
-pub struct GroupStats {
+pub struct ConsumerGroupGetStats {
     get_nums: Arc<StatsItem>,
     get_size: Arc<StatsItem>,
 }
@@ -200,9 +200,9 @@ pub struct BrokerStatsManager {
     items: RwLock<HashMap<&'static str, StatsItemsByKey>>,
     broker_put: Arc<StatsItem>,
     broker_get: Arc<StatsItem>,
-    totals: BrokerTotals,
-    samples: Mutex<VecDeque<TotalsSnapshot>>,
-    mornings: Mutex<MidnightTotals>,
+    totals: BrokerMessageTotals,
+    samples: Mutex<VecDeque<MessageTotalsSnapshot>>,
+    mornings: Mutex<MidnightMessageTotals>,
     items_sampled_at_ms: AtomicI64,
     /// [`Self::idle_ms`] counts from here at the earliest.
     quiet_from_ms: AtomicI64,
@@ -210,7 +210,7 @@ pub struct BrokerStatsManager {
 
 /// Totals since the start, for the runtime information.
 #[derive(Debug, Default)]
-pub struct BrokerTotals {
+pub struct BrokerMessageTotals {
     put_times: AtomicU64,
     put_size: AtomicU64,
     put_failed: AtomicU64,
@@ -221,7 +221,7 @@ pub struct BrokerTotals {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct TotalsSnapshot {
+struct MessageTotalsSnapshot {
     at_ms: i64,
     put: u64,
     found: u64,
@@ -231,7 +231,7 @@ struct TotalsSnapshot {
 
 /// Totals at the last two midnights (upstream `BrokerStats`).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct MidnightTotals {
+pub struct MidnightMessageTotals {
     day: i64,
     pub put_yesterday: u64,
     pub put_today: u64,
@@ -257,7 +257,7 @@ impl BrokerStatsManager {
             items: RwLock::default(),
             broker_put: Arc::default(),
             broker_get: Arc::default(),
-            totals: BrokerTotals::default(),
+            totals: BrokerMessageTotals::default(),
             samples: Mutex::default(),
             mornings: Mutex::default(),
             items_sampled_at_ms: AtomicI64::new(0),
@@ -287,9 +287,9 @@ impl BrokerStatsManager {
     }
 
     /// The handle for the counters of a group on a topic. Keep it, too.
-    pub fn group(&self, topic: &str, group: &str) -> GroupStats {
+    pub fn group(&self, topic: &str, group: &str) -> ConsumerGroupGetStats {
         let key = format!("{topic}@{group}");
-        GroupStats {
+        ConsumerGroupGetStats {
             get_nums: self.item(GROUP_GET_NUMS, &key),
             get_size: self.item(GROUP_GET_SIZE, &key),
         }
@@ -310,7 +310,7 @@ impl BrokerStatsManager {
     }
 
     /// Counts the messages in a response to a pull.
-    pub fn get(&self, group: &GroupStats, messages: u64, bytes: u64) {
+    pub fn get(&self, group: &ConsumerGroupGetStats, messages: u64, bytes: u64) {
         group.get_nums.add(messages, 1);
         group.get_size.add(bytes, 1);
         self.broker_get.add(messages, 1);
@@ -429,7 +429,7 @@ impl BrokerStatsManager {
     }
 
     fn sample_totals(&self, now_ms: i64) {
-        let now = TotalsSnapshot {
+        let now = MessageTotalsSnapshot {
             at_ms: now_ms,
             put: self.totals.put_times.load(Relaxed),
             found: self.totals.get_found.load(Relaxed),
@@ -460,7 +460,7 @@ impl BrokerStatsManager {
         mornings.day = day;
     }
 
-    fn tps(&self, of: impl Fn(&TotalsSnapshot) -> u64) -> TpsRates {
+    fn tps(&self, of: impl Fn(&MessageTotalsSnapshot) -> u64) -> TpsRates {
         let samples = self.samples.lock();
         let Some(last) = samples.back() else {
             return TpsRates::default();
@@ -543,7 +543,7 @@ impl BrokerStatsManager {
         self.totals.get_time_max_ms.load(Relaxed)
     }
 
-    pub fn midnight_totals(&self) -> MidnightTotals {
+    pub fn midnight_totals(&self) -> MidnightMessageTotals {
         *self.mornings.lock()
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::queue::PopBatchId;
-use super::{PopQueueId, PopSource};
+use super::{PopQueueId, PopTopicKind};
 
 /// The number that upstream gives to the revive queue of ordered groups.
 pub const ORDERED: i32 = 999;
@@ -66,9 +66,9 @@ impl FromStr for ReceiptHandle {
         };
         let (invisible_ms, revive_queue_id) = (next(parts)?, next(parts)?);
         let source = match next::<u8>(parts)? {
-            0 => PopSource::Topic,
-            1 => PopSource::Retry,
-            2 => PopSource::RetryV2,
+            0 => PopTopicKind::Topic,
+            1 => PopTopicKind::Retry,
+            2 => PopTopicKind::RetryV2,
             _ => return Err(InvalidReceiptHandle),
         };
         let broker_name = parts.next().ok_or(InvalidReceiptHandle)?.into();
@@ -93,7 +93,7 @@ mod tests {
         let text = "0 1795223598248 60000 0 1 broker-a 1 2";
         let handle: ReceiptHandle = text.parse().unwrap();
         assert_eq!(handle.to_string(), text);
-        assert_eq!(handle.queue.source, PopSource::Retry);
+        assert_eq!(handle.queue.source, PopTopicKind::Retry);
         assert_eq!((handle.batch.start, handle.offset), (0, 2));
         // A proxy adds the position in the log.
         assert_eq!(format!("{text} 4711").parse(), Ok(handle));

@@ -24,12 +24,12 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use tokio::sync::watch;
 
-use self::queue::{LeaseChange, QueueLeases};
+use self::queue::{PopLeaseChange, QueuePopLeases};
 
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum PopSource {
+pub enum PopTopicKind {
     /// In the topic itself.
     Topic = 0,
     /// In the group's retry topic for pops of this topic.
@@ -38,7 +38,7 @@ pub enum PopSource {
     RetryV2 = 2,
 }
 
-impl PopSource {
+impl PopTopicKind {
     /// The name of the topic in which the messages are stored (upstream `KeyBuilder`).
     pub fn topic<'a>(self, group: &str, topic: &'a str) -> Cow<'a, str> {
         let separator = match self {
@@ -67,26 +67,26 @@ impl PopSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PopQueueId {
     /// Which topic it belongs to.
-    pub source: PopSource,
+    pub source: PopTopicKind,
     /// Its id there.
     pub id: i32,
 }
 
 /// What one group has popped from one topic.
 #[derive(Debug)]
-pub struct GroupTopicLeases {
+pub struct GroupTopicPopLeases {
     /// The consumer group.
     pub group: Box<str>,
     /// The topic.
     pub topic: Box<str>,
-    book: Mutex<LeaseQueues>,
+    book: Mutex<PopLeaseQueues>,
 }
 
-/// The queues of a [`GroupTopicLeases`].
+/// The queues of a [`GroupTopicPopLeases`].
 #[derive(Debug, Default)]
-pub struct LeaseQueues {
+pub struct PopLeaseQueues {
     /// The leases by queue. A queue that nobody has popped from is missing.
-    pub queues: BTreeMap<PopQueueId, QueueLeases>,
+    pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread reads from disk at the moment, without the lock.
     pub being_read: HashSet<PopQueueId>,
     /// A consumer found only queues that were being read. It must be woken.
@@ -97,32 +97,32 @@ pub struct LeaseQueues {
     closed: bool,
 }
 
-impl GroupTopicLeases {
+impl GroupTopicPopLeases {
     /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
     /// again from the log.
-    pub fn lock(&self) -> Option<MutexGuard<'_, LeaseQueues>> {
+    pub fn lock(&self) -> Option<MutexGuard<'_, PopLeaseQueues>> {
         Some(self.book.lock()).filter(|book| !book.closed)
     }
 }
 
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
-pub struct LeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueueLeases>>);
+pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
 
-impl LeaseTableLoader {
+impl PopLeaseTableLoader {
     /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
     /// Call this in the order of the log.
     pub fn record(
         &mut self,
         body: &[u8],
         mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
-    ) -> Result<(), record::MalformedLeaseRecord> {
+    ) -> Result<(), record::MalformedPopLeaseRecord> {
         record::read(body, |group, topic, queue, change| {
             if !applies(group, topic, queue) {
                 return;
             }
             let queues = self.0.entry((group.into(), topic.into())).or_default();
-            if change == LeaseChange::CLEARED {
+            if change == PopLeaseChange::CLEARED {
                 queues.remove(&queue);
             } else {
                 queues.entry(queue).or_default().apply(&change);
@@ -131,7 +131,9 @@ impl LeaseTableLoader {
     }
 
     /// All queues, with group and topic.
-    pub fn queues(&mut self) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueueLeases)> {
+    pub fn queues(
+        &mut self,
+    ) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueuePopLeases)> {
         self.0.iter_mut().flat_map(|((group, topic), queues)| {
             queues
                 .iter_mut()
@@ -140,13 +142,13 @@ impl LeaseTableLoader {
     }
 }
 
-type LeasesByGroup = HashMap<Box<str>, HashMap<Box<str>, Arc<GroupTopicLeases>>>;
+type PopLeasesByGroup = HashMap<Box<str>, HashMap<Box<str>, Arc<GroupTopicPopLeases>>>;
 
 /// All leases of this broker.
 #[derive(Debug)]
 pub struct PopLeaseTable {
     /// By group, then by topic.
-    table: RwLock<LeasesByGroup>,
+    table: RwLock<PopLeasesByGroup>,
     /// Whether the leases were read from the log.
     known: watch::Sender<bool>,
     /// Incremented each time the table is cleared. Leases that were read for an earlier value are
@@ -155,7 +157,7 @@ pub struct PopLeaseTable {
     /// Whether there are too many leases.
     is_full: AtomicBool,
     turn: AtomicU32,
-    alarm: ReviveAlarm,
+    alarm: PopReviveAlarm,
 }
 
 impl Default for PopLeaseTable {
@@ -166,14 +168,14 @@ impl Default for PopLeaseTable {
             era: Mutex::default(),
             is_full: AtomicBool::new(false),
             turn: AtomicU32::new(0),
-            alarm: ReviveAlarm::default(),
+            alarm: PopReviveAlarm::default(),
         }
     }
 }
 
 /// Wakes the thread that looks after leases.
 #[derive(Debug, Default)]
-struct ReviveAlarm {
+struct PopReviveAlarm {
     /// The time for which the thread waits, in ms since 1970; 0 if it must not wait.
     at: Mutex<i64>,
     changed: Condvar,
@@ -181,14 +183,14 @@ struct ReviveAlarm {
 
 impl PopLeaseTable {
     /// What this group has popped from this topic.
-    pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicLeases> {
+    pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicPopLeases> {
         if let Some(known) = self.find(group, topic) {
             return known;
         }
         let mut table = self.table.write();
         let topics = table.entry(group.into()).or_default();
         let new = || {
-            Arc::new(GroupTopicLeases {
+            Arc::new(GroupTopicPopLeases {
                 group: group.into(),
                 topic: topic.into(),
                 book: Mutex::default(),
@@ -198,13 +200,13 @@ impl PopLeaseTable {
     }
 
     /// The same if the group has popped from the topic.
-    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicLeases>> {
+    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
         table.get(group)?.get(topic).cloned()
     }
 
     /// All groups and topics.
-    pub fn all(&self) -> Vec<Arc<GroupTopicLeases>> {
+    pub fn all(&self) -> Vec<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
         table.values().flat_map(HashMap::values).cloned().collect()
     }
@@ -213,8 +215,8 @@ impl PopLeaseTable {
     /// say everything.
     pub fn remove_if(
         &self,
-        consumption: &GroupTopicLeases,
-        is_done: impl FnOnce(&LeaseQueues) -> bool,
+        consumption: &GroupTopicPopLeases,
+        is_done: impl FnOnce(&PopLeaseQueues) -> bool,
     ) {
         let mut table = self.table.write();
         let mut book = consumption.book.lock();
@@ -234,7 +236,7 @@ impl PopLeaseTable {
         // Leases that are being read may include these queues, so they are read again.
         *self.era.lock() += 1;
         for consumption in self.all() {
-            let GroupTopicLeases { group, topic, book } = &*consumption;
+            let GroupTopicPopLeases { group, topic, book } = &*consumption;
             book.lock()
                 .queues
                 .retain(|id, _| !is_deleted(group, topic, *id));
@@ -267,19 +269,19 @@ impl PopLeaseTable {
     }
 
     /// Sets leases that were read from the log. Returns false if the table was cleared since `era`.
-    pub fn replace(&self, reading: LeaseTableLoader, era: u64) -> bool {
+    pub fn replace(&self, reading: PopLeaseTableLoader, era: u64) -> bool {
         let current = self.era.lock();
         if *current != era {
             return false;
         }
-        let mut table = LeasesByGroup::new();
+        let mut table = PopLeasesByGroup::new();
         for ((group, topic), queues) in reading.0 {
-            let consumption = GroupTopicLeases {
+            let consumption = GroupTopicPopLeases {
                 group: group.clone(),
                 topic: topic.clone(),
-                book: Mutex::new(LeaseQueues {
+                book: Mutex::new(PopLeaseQueues {
                     queues,
-                    ..LeaseQueues::default()
+                    ..PopLeaseQueues::default()
                 }),
             };
             let topics = table.entry(group).or_default();

@@ -1,13 +1,14 @@
 //! The leases of one queue as plain data: no clock, no lock, no file.
 //!
-//! The functions that decide take `&self` and return a [`LeaseChange`]. The caller stores it in the
-//! log and passes it to [`QueueLeases::apply`], which is also how a new master restores the leases.
+//! The functions that decide take `&self` and return a [`PopLeaseChange`]. The caller stores it in
+//! the log and passes it to [`QueuePopLeases::apply`], which is also how a new master restores the
+//! leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Most messages in a batch, as in upstream. Each has one bit in [`LeasedBatch::open`].
+/// Most messages in a batch, as in upstream. Each has one bit in [`LeasedPopBatch::open`].
 pub const MAX_BATCH: usize = 32;
-/// Limit of entries in [`QueueLeases::moved`]. Further ones are joined with the last one.
+/// Limit of entries in [`QueuePopLeases::moved`]. Further ones are joined with the last one.
 const MAX_MOVED: usize = 16;
 
 /// Identifies a batch within its queue. The consumer sends both numbers with each acknowledgement.
@@ -21,7 +22,7 @@ pub struct PopBatchId {
 
 /// Messages that were handed out together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeasedBatch {
+pub struct LeasedPopBatch {
     /// Nobody else gets the messages before this time, in ms since 1970.
     pub until: i64,
     /// A bit for each message that is not acknowledged.
@@ -29,22 +30,22 @@ pub struct LeasedBatch {
     /// The distances of the messages from the first one. Empty if they follow each other.
     pub distances: Box<[u32]>,
     /// Set if the queue is consumed in order.
-    pub order: Option<Box<OrderedBatchInfo>>,
+    pub order: Option<Box<OrderedPopBatchInfo>>,
 }
 
 /// What a batch of an ordered queue has in addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OrderedBatchInfo {
+pub struct OrderedPopBatchInfo {
     /// Chosen by the consumer. It repeats the id if it did not get the response.
     pub attempt: Box<str>,
     /// How many times each message was handed out before. Empty if never.
     pub repeats: Box<[u16]>,
 }
 
-impl LeasedBatch {
+impl LeasedPopBatch {
     /// A batch with these messages, whose offsets must ascend. Returns `None` if there are none or
     /// too many.
-    pub fn new(offsets: &[i64], until: i64, order: Option<OrderedBatchInfo>) -> Option<Self> {
+    pub fn new(offsets: &[i64], until: i64, order: Option<OrderedPopBatchInfo>) -> Option<Self> {
         let first = *offsets.first()?;
         let distances: Result<Box<[u32]>, _> = offsets
             .iter()
@@ -97,7 +98,7 @@ impl LeasedBatch {
 
 /// A change of a queue's leases, as it is stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LeaseChange {
+pub enum PopLeaseChange {
     /// Everything before is void: the offset was reset, or a complete list of the leases follows.
     Restarted {
         /// The next message to hand out.
@@ -108,7 +109,7 @@ pub enum LeaseChange {
         /// The batch.
         id: PopBatchId,
         /// Its messages.
-        batch: LeasedBatch,
+        batch: LeasedPopBatch,
         /// The next message to hand out.
         next: i64,
     },
@@ -121,7 +122,7 @@ pub enum LeaseChange {
     },
 }
 
-impl LeaseChange {
+impl PopLeaseChange {
     /// Leaves a queue as if nobody had popped from it.
     pub const CLEARED: Self = Self::Restarted { next: 0 };
 }
@@ -139,7 +140,7 @@ pub enum OrderedPopDecision {
 
 /// Messages whose lease has ended.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ExpiredLeases {
+pub struct ExpiredPopLeases {
     /// The messages of queues without an order, by batch.
     pub batches: Vec<(PopBatchId, Vec<i64>)>,
     /// Messages of an ordered queue are available again.
@@ -148,10 +149,10 @@ pub struct ExpiredLeases {
 
 /// The leases of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct QueueLeases {
+pub struct QueuePopLeases {
     /// The first message that was never handed out.
     next: i64,
-    batches: BTreeMap<PopBatchId, LeasedBatch>,
+    batches: BTreeMap<PopBatchId, LeasedPopBatch>,
     /// The batches by the end of their leases. Those of ordered queues are removed when the lease
     /// has ended.
     due: BTreeSet<(i64, PopBatchId)>,
@@ -160,7 +161,7 @@ pub struct QueueLeases {
     moved: VecDeque<(u64, i64)>,
 }
 
-impl QueueLeases {
+impl QueuePopLeases {
     /// A queue without leases.
     pub fn new(next: i64) -> Self {
         Self {
@@ -230,12 +231,12 @@ impl QueueLeases {
         offsets: &[i64],
         next: i64,
         (pop_time, until): (i64, i64),
-        order: Option<OrderedBatchInfo>,
-    ) -> Option<LeaseChange> {
+        order: Option<OrderedPopBatchInfo>,
+    ) -> Option<PopLeaseChange> {
         let start = *offsets.first()?;
-        Some(LeaseChange::Leased {
+        Some(PopLeaseChange::Leased {
             id: self.free_id(start, pop_time),
-            batch: LeasedBatch::new(offsets, until, order)?,
+            batch: LeasedPopBatch::new(offsets, until, order)?,
             next: next.max(self.next),
         })
     }
@@ -249,9 +250,9 @@ impl QueueLeases {
     }
 
     /// Acknowledges a message. Returns `None` if it is not on lease in this batch.
-    pub fn release(&self, id: PopBatchId, offset: i64) -> Option<LeaseChange> {
+    pub fn release(&self, id: PopBatchId, offset: i64) -> Option<PopLeaseChange> {
         let bit = self.batches.get(&id)?.bit(id.start, offset)?;
-        Some(LeaseChange::Released {
+        Some(PopLeaseChange::Released {
             id,
             messages: 1 << bit,
         })
@@ -264,21 +265,21 @@ impl QueueLeases {
         id: PopBatchId,
         offset: i64,
         (pop_time, until): (i64, i64),
-    ) -> Option<(PopBatchId, [LeaseChange; 2])> {
+    ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
         let batch = self.batches.get(&id)?;
         let bit = batch.bit(id.start, offset)?;
-        let order = batch.order.as_deref().map(|order| OrderedBatchInfo {
+        let order = batch.order.as_deref().map(|order| OrderedPopBatchInfo {
             attempt: order.attempt.clone(),
             repeats: Box::new([batch.repeats(bit)]),
         });
-        let released = LeaseChange::Released {
+        let released = PopLeaseChange::Released {
             id,
             messages: 1 << bit,
         };
         let new = self.free_id(offset, pop_time);
-        let leased = LeaseChange::Leased {
+        let leased = PopLeaseChange::Leased {
             id: new,
-            batch: LeasedBatch::new(&[offset], until, order)?,
+            batch: LeasedPopBatch::new(&[offset], until, order)?,
             next: self.next,
         };
         Some((new, [released, leased]))
@@ -286,11 +287,11 @@ impl QueueLeases {
 
     /// Changes the end of the leases of a whole batch, which keeps its id. Returns `None` if it is
     /// completely acknowledged.
-    pub fn renew(&self, id: PopBatchId, until: i64) -> Option<LeaseChange> {
+    pub fn renew(&self, id: PopBatchId, until: i64) -> Option<PopLeaseChange> {
         let batch = self.batches.get(&id)?.clone();
-        Some(LeaseChange::Leased {
+        Some(PopLeaseChange::Leased {
             id,
-            batch: LeasedBatch { until, ..batch },
+            batch: LeasedPopBatch { until, ..batch },
             next: self.next,
         })
     }
@@ -302,7 +303,7 @@ impl QueueLeases {
             return OrderedPopDecision::Next(self.next);
         }
         let is_taken = self.batches.values().any(|batch| batch.until > now);
-        let repeats = |batch: &LeasedBatch| {
+        let repeats = |batch: &LeasedPopBatch| {
             let order = batch.order.as_deref();
             !attempt.is_empty() && order.is_some_and(|order| *order.attempt == *attempt)
         };
@@ -344,8 +345,8 @@ impl QueueLeases {
     }
 
     /// Messages whose lease has ended, until about `most` are found.
-    pub fn expired(&mut self, now: i64, most: usize) -> ExpiredLeases {
-        let mut expired = ExpiredLeases::default();
+    pub fn expired(&mut self, now: i64, most: usize) -> ExpiredPopLeases {
+        let mut expired = ExpiredPopLeases::default();
         let (mut found, mut free) = (0, Vec::new());
         for entry in &self.due {
             let (until, id) = *entry;
@@ -450,21 +451,24 @@ impl QueueLeases {
     }
 
     /// The changes that lead to these leases from nothing.
-    pub fn summary(&self) -> impl Iterator<Item = LeaseChange> {
-        let batches = self.batches.iter().map(|(id, batch)| LeaseChange::Leased {
-            id: *id,
-            batch: batch.clone(),
-            next: self.next,
-        });
-        std::iter::once(LeaseChange::Restarted { next: self.next }).chain(batches)
+    pub fn summary(&self) -> impl Iterator<Item = PopLeaseChange> {
+        let batches = self
+            .batches
+            .iter()
+            .map(|(id, batch)| PopLeaseChange::Leased {
+                id: *id,
+                batch: batch.clone(),
+                next: self.next,
+            });
+        std::iter::once(PopLeaseChange::Restarted { next: self.next }).chain(batches)
     }
 
     /// Carries out a change. Parts that do not fit, for example an acknowledgement that comes
     /// twice, have no effect.
-    pub fn apply(&mut self, change: &LeaseChange) {
+    pub fn apply(&mut self, change: &PopLeaseChange) {
         match change {
-            LeaseChange::Restarted { next } => *self = Self::new(*next),
-            LeaseChange::Leased { id, batch, next } => {
+            PopLeaseChange::Restarted { next } => *self = Self::new(*next),
+            PopLeaseChange::Leased { id, batch, next } => {
                 if batch.order.is_some() {
                     // A message of an ordered queue is handed out again while its last batch is
                     // still here.
@@ -478,7 +482,7 @@ impl QueueLeases {
                 }
                 self.due.insert((batch.until, *id));
             }
-            LeaseChange::Released { id, messages } => self.take(*id, *messages),
+            PopLeaseChange::Released { id, messages } => self.take(*id, *messages),
         }
     }
 

@@ -16,25 +16,25 @@
 //!
 //! Numbers are big-endian.
 
-use super::queue::{LeaseChange, LeasedBatch, MAX_BATCH, OrderedBatchInfo, PopBatchId};
-use super::{PopQueueId, PopSource};
+use super::queue::{LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopBatchId, PopLeaseChange};
+use super::{PopQueueId, PopTopicKind};
 
 const VERSION: u8 = 1;
 
 /// The bytes are not such a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a list of leases")]
-pub struct MalformedLeaseRecord;
+pub struct MalformedPopLeaseRecord;
 
 /// Writes a list of changes.
 #[derive(Debug, Default)]
-pub struct LeaseRecordWriter {
+pub struct PopLeaseRecordWriter {
     body: Vec<u8>,
     /// Group and topic of the last change.
     last: Option<(Box<str>, Box<str>)>,
 }
 
-impl LeaseRecordWriter {
+impl PopLeaseRecordWriter {
     /// Whether nothing was written.
     pub fn is_empty(&self) -> bool {
         self.body.is_empty()
@@ -52,7 +52,7 @@ impl LeaseRecordWriter {
     }
 
     /// Appends a change.
-    pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &LeaseChange) {
+    pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
         if self.body.is_empty() {
             self.body.push(VERSION);
         }
@@ -68,11 +68,11 @@ impl LeaseRecordWriter {
         self.body.push(queue.source as u8);
         self.put(&queue.id.to_be_bytes());
         match change {
-            LeaseChange::Restarted { next } => {
+            PopLeaseChange::Restarted { next } => {
                 self.body.push(0);
                 self.put(&next.to_be_bytes());
             }
-            LeaseChange::Leased { id, batch, next } => {
+            PopLeaseChange::Leased { id, batch, next } => {
                 self.body.push(if batch.order.is_some() { 2 } else { 1 });
                 self.id(*id);
                 self.put(&batch.until.to_be_bytes());
@@ -94,7 +94,7 @@ impl LeaseRecordWriter {
                     self.put(&order.attempt.as_bytes()[..attempt.into()]);
                 }
             }
-            LeaseChange::Released { id, messages } => {
+            PopLeaseChange::Released { id, messages } => {
                 self.body.push(3);
                 self.id(*id);
                 self.put(&messages.to_be_bytes());
@@ -127,11 +127,11 @@ fn count(entries: usize) -> u8 {
 /// Reads a list of changes. `take` gets the group, the topic, the queue and the change.
 pub fn read(
     body: &[u8],
-    mut take: impl FnMut(&str, &str, PopQueueId, LeaseChange),
-) -> Result<(), MalformedLeaseRecord> {
-    let mut fields = LeaseRecordReader(body);
+    mut take: impl FnMut(&str, &str, PopQueueId, PopLeaseChange),
+) -> Result<(), MalformedPopLeaseRecord> {
+    let mut fields = PopLeaseRecordReader(body);
     if fields.byte()? != VERSION {
-        return Err(MalformedLeaseRecord);
+        return Err(MalformedPopLeaseRecord);
     }
     let (mut group, mut topic) = ("", "");
     while !fields.0.is_empty() {
@@ -140,60 +140,60 @@ pub fn read(
             topic = fields.name()?;
         }
         let source = match fields.byte()? {
-            0 => PopSource::Topic,
-            1 => PopSource::Retry,
-            2 => PopSource::RetryV2,
-            _ => return Err(MalformedLeaseRecord),
+            0 => PopTopicKind::Topic,
+            1 => PopTopicKind::Retry,
+            2 => PopTopicKind::RetryV2,
+            _ => return Err(MalformedPopLeaseRecord),
         };
         let id = i32::from_be_bytes(fields.array()?);
         let change = match fields.byte()? {
-            0 => LeaseChange::Restarted {
+            0 => PopLeaseChange::Restarted {
                 next: fields.long()?,
             },
             kind @ (1 | 2) => fields.leased(kind == 2)?,
-            3 => LeaseChange::Released {
+            3 => PopLeaseChange::Released {
                 id: fields.id()?,
                 messages: u32::from_be_bytes(fields.array()?),
             },
-            _ => return Err(MalformedLeaseRecord),
+            _ => return Err(MalformedPopLeaseRecord),
         };
         take(group, topic, PopQueueId { source, id }, change);
     }
     Ok(())
 }
 
-struct LeaseRecordReader<'a>(&'a [u8]);
+struct PopLeaseRecordReader<'a>(&'a [u8]);
 
-impl<'a> LeaseRecordReader<'a> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedLeaseRecord> {
-        let (value, rest) = self.0.split_first_chunk().ok_or(MalformedLeaseRecord)?;
+impl<'a> PopLeaseRecordReader<'a> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedPopLeaseRecord> {
+        let (value, rest) = self.0.split_first_chunk().ok_or(MalformedPopLeaseRecord)?;
         self.0 = rest;
         Ok(*value)
     }
 
-    fn byte(&mut self) -> Result<u8, MalformedLeaseRecord> {
+    fn byte(&mut self) -> Result<u8, MalformedPopLeaseRecord> {
         self.array().map(|[byte]| byte)
     }
 
-    fn long(&mut self) -> Result<i64, MalformedLeaseRecord> {
+    fn long(&mut self) -> Result<i64, MalformedPopLeaseRecord> {
         self.array().map(i64::from_be_bytes)
     }
 
-    fn text(&mut self, length: usize) -> Result<&'a str, MalformedLeaseRecord> {
+    fn text(&mut self, length: usize) -> Result<&'a str, MalformedPopLeaseRecord> {
         let (text, rest) = self
             .0
             .split_at_checked(length)
-            .ok_or(MalformedLeaseRecord)?;
+            .ok_or(MalformedPopLeaseRecord)?;
         self.0 = rest;
-        std::str::from_utf8(text).map_err(|_| MalformedLeaseRecord)
+        std::str::from_utf8(text).map_err(|_| MalformedPopLeaseRecord)
     }
 
-    fn name(&mut self) -> Result<&'a str, MalformedLeaseRecord> {
+    fn name(&mut self) -> Result<&'a str, MalformedPopLeaseRecord> {
         let length = u16::from_be_bytes(self.array()?);
         self.text(length.into())
     }
 
-    fn id(&mut self) -> Result<PopBatchId, MalformedLeaseRecord> {
+    fn id(&mut self) -> Result<PopBatchId, MalformedPopLeaseRecord> {
         Ok(PopBatchId {
             start: self.long()?,
             pop_time: self.long()?,
@@ -202,16 +202,16 @@ impl<'a> LeaseRecordReader<'a> {
 
     fn list<T>(
         &mut self,
-        mut entry: impl FnMut(&mut Self) -> Result<T, MalformedLeaseRecord>,
-    ) -> Result<Box<[T]>, MalformedLeaseRecord> {
+        mut entry: impl FnMut(&mut Self) -> Result<T, MalformedPopLeaseRecord>,
+    ) -> Result<Box<[T]>, MalformedPopLeaseRecord> {
         let count = self.byte()?;
         if usize::from(count) > MAX_BATCH {
-            return Err(MalformedLeaseRecord);
+            return Err(MalformedPopLeaseRecord);
         }
         (0..count).map(|_| entry(self)).collect()
     }
 
-    fn leased(&mut self, is_ordered: bool) -> Result<LeaseChange, MalformedLeaseRecord> {
+    fn leased(&mut self, is_ordered: bool) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
         let id = self.id()?;
         let until = self.long()?;
         let open = u32::from_be_bytes(self.array()?);
@@ -221,21 +221,21 @@ impl<'a> LeaseRecordReader<'a> {
             let repeats = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
             let length = self.byte()?;
             let attempt = self.text(length.into())?.into();
-            Some(Box::new(OrderedBatchInfo { attempt, repeats }))
+            Some(Box::new(OrderedPopBatchInfo { attempt, repeats }))
         } else {
             None
         };
         // Offsets near the highest number could not be added up.
         let fits = (0..=i64::MAX / 2).contains(&id.start) && open != 0;
         if !fits {
-            return Err(MalformedLeaseRecord);
+            return Err(MalformedPopLeaseRecord);
         }
-        let batch = LeasedBatch {
+        let batch = LeasedPopBatch {
             until,
             open,
             distances,
             order,
         };
-        Ok(LeaseChange::Leased { id, batch, next })
+        Ok(PopLeaseChange::Leased { id, batch, next })
     }
 }

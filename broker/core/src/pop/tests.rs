@@ -1,30 +1,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::queue::*;
-use super::record::{LeaseRecordWriter, MalformedLeaseRecord, read};
+use super::record::{MalformedPopLeaseRecord, PopLeaseRecordWriter, read};
 use super::*;
 
 const TOPIC: PopQueueId = PopQueueId {
-    source: PopSource::Topic,
+    source: PopTopicKind::Topic,
     id: 0,
 };
 const RETRY: PopQueueId = PopQueueId {
-    source: PopSource::Retry,
+    source: PopTopicKind::Retry,
     id: 0,
 };
 const INVISIBLE: i64 = 1_000;
 
-fn leased(queue: &mut QueueLeases, offsets: &[i64], next: i64, now: i64) -> PopBatchId {
+fn leased(queue: &mut QueuePopLeases, offsets: &[i64], next: i64, now: i64) -> PopBatchId {
     let change = queue.lease(offsets, next, (now, now + INVISIBLE), None);
     let change = change.unwrap();
     queue.apply(&change);
     match change {
-        LeaseChange::Leased { id, .. } => id,
+        PopLeaseChange::Leased { id, .. } => id,
         other => panic!("{other:?}"),
     }
 }
 
-fn release(queue: &mut QueueLeases, id: PopBatchId, offset: i64) -> bool {
+fn release(queue: &mut QueuePopLeases, id: PopBatchId, offset: i64) -> bool {
     let change = queue.release(id, offset);
     change.iter().for_each(|change| queue.apply(change));
     change.is_some()
@@ -32,7 +32,7 @@ fn release(queue: &mut QueueLeases, id: PopBatchId, offset: i64) -> bool {
 
 #[test]
 fn the_floor_is_the_first_message_that_is_not_acknowledged() {
-    let mut queue = QueueLeases::new(10);
+    let mut queue = QueuePopLeases::new(10);
     let first = leased(&mut queue, &[10, 12, 15], 16, 0);
     let second = leased(&mut queue, &[16, 17], 20, 0);
     assert_eq!(
@@ -65,12 +65,12 @@ fn the_floor_is_the_first_message_that_is_not_acknowledged() {
 
 #[test]
 fn a_copied_message_holds_the_floor_until_its_copy_is_safe() {
-    let mut queue = QueueLeases::new(0);
+    let mut queue = QueuePopLeases::new(0);
     let id = leased(&mut queue, &[0, 1], 2, 0);
-    assert_eq!(queue.expired(INVISIBLE - 1, 9), ExpiredLeases::default());
+    assert_eq!(queue.expired(INVISIBLE - 1, 9), ExpiredPopLeases::default());
     let expired = queue.expired(INVISIBLE, 9);
     assert_eq!(expired.batches, [(id, vec![0, 1])]);
-    queue.apply(&LeaseChange::Released { id, messages: 3 });
+    queue.apply(&PopLeaseChange::Released { id, messages: 3 });
     queue.moved(0, 700);
     queue.mark_durable(699);
     assert_eq!((queue.committable_offset(), queue.is_idle()), (0, false));
@@ -79,21 +79,21 @@ fn a_copied_message_holds_the_floor_until_its_copy_is_safe() {
     for end in 0..100 {
         queue.moved(end, end as u64);
     }
-    assert!(queue.committable_offset() == 0 && queue != QueueLeases::new(2));
+    assert!(queue.committable_offset() == 0 && queue != QueuePopLeases::new(2));
     queue.mark_durable(99);
-    assert_eq!(queue, QueueLeases::new(2));
+    assert_eq!(queue, QueuePopLeases::new(2));
 }
 
 #[test]
 fn what_others_have_consumed_or_the_log_has_lost_is_no_longer_on_lease() {
-    let mut queue = QueueLeases::new(0);
+    let mut queue = QueuePopLeases::new(0);
     let first = leased(&mut queue, &[0, 1, 2, 3], 4, 0);
     leased(&mut queue, &[4, 5], 6, 0);
     queue.skip_to(2);
     assert_eq!((queue.committable_offset(), queue.messages()), (2, 4));
     assert!(release(&mut queue, first, 3));
     queue.skip_to(9);
-    assert_eq!(queue, QueueLeases::new(9));
+    assert_eq!(queue, QueuePopLeases::new(9));
     leased(&mut queue, &[9, 10], 11, 0);
     queue.truncate(10);
     assert_eq!((queue.next(), queue.messages()), (10, 1));
@@ -101,10 +101,10 @@ fn what_others_have_consumed_or_the_log_has_lost_is_no_longer_on_lease() {
 
 #[test]
 fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
-    let mut queue = QueueLeases::new(0);
+    let mut queue = QueuePopLeases::new(0);
     assert_eq!(queue.next_ordered("a", 0), OrderedPopDecision::Next(0));
     let order = |attempt: &str, repeats: &[u16]| {
-        Some(OrderedBatchInfo {
+        Some(OrderedPopBatchInfo {
             attempt: attempt.into(),
             repeats: repeats.into(),
         })
@@ -154,18 +154,18 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
         start: 7,
         pop_time: 1_797_550_880_095,
     };
-    let batch = |offsets: &[i64], order| LeasedBatch::new(offsets, 99, order).unwrap();
-    let order = OrderedBatchInfo {
+    let batch = |offsets: &[i64], order| LeasedPopBatch::new(offsets, 99, order).unwrap();
+    let order = OrderedPopBatchInfo {
         attempt: "attempt".into(),
         repeats: Box::new([0, 3]),
     };
     let changes = [
-        ("G", "T", TOPIC, LeaseChange::Restarted { next: 7 }),
+        ("G", "T", TOPIC, PopLeaseChange::Restarted { next: 7 }),
         (
             "G",
             "T",
             RETRY,
-            LeaseChange::Leased {
+            PopLeaseChange::Leased {
                 id,
                 batch: batch(&[7, 9, 700], None),
                 next: 701,
@@ -175,15 +175,20 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             "G",
             "U",
             TOPIC,
-            LeaseChange::Leased {
+            PopLeaseChange::Leased {
                 id,
                 batch: batch(&[7, 8], Some(order)),
                 next: 9,
             },
         ),
-        ("H", "U", TOPIC, LeaseChange::Released { id, messages: 5 }),
+        (
+            "H",
+            "U",
+            TOPIC,
+            PopLeaseChange::Released { id, messages: 5 },
+        ),
     ];
-    let mut writer = LeaseRecordWriter::default();
+    let mut writer = PopLeaseRecordWriter::default();
     for (group, topic, queue, change) in &changes {
         writer.push(group, topic, *queue, change);
     }
@@ -200,11 +205,11 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
         // Some cuts lie between two changes.
         let _ = read(&body[..cut], |_, _, _, _| {});
     }
-    assert_eq!(read(b"", |_, _, _, _| {}), Err(MalformedLeaseRecord));
+    assert_eq!(read(b"", |_, _, _, _| {}), Err(MalformedPopLeaseRecord));
     for at in 0..body.len() {
         let mut damaged = body.clone();
         damaged[at] ^= 0x95;
-        let mut queue = QueueLeases::default();
+        let mut queue = QueuePopLeases::default();
         let _ = read(&damaged, |_, _, _, change| queue.apply(&change));
         let _ = (queue.committable_offset(), queue.expired(i64::MAX, 99));
     }
@@ -212,13 +217,17 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
 
 #[test]
 fn the_retry_topic_of_a_pop_names_group_and_topic() {
-    assert_eq!(PopSource::Retry.topic("G", "T"), "%RETRY%G_T");
-    assert_eq!(PopSource::RetryV2.topic("G", "T"), "%RETRY%G+T");
-    for source in [PopSource::Topic, PopSource::Retry, PopSource::RetryV2] {
+    assert_eq!(PopTopicKind::Retry.topic("G", "T"), "%RETRY%G_T");
+    assert_eq!(PopTopicKind::RetryV2.topic("G", "T"), "%RETRY%G+T");
+    for source in [
+        PopTopicKind::Topic,
+        PopTopicKind::Retry,
+        PopTopicKind::RetryV2,
+    ] {
         let stored = source.topic("a_b", "c_d").into_owned();
         assert_eq!(source.original("a_b", &stored), Some("c_d"));
     }
-    assert_eq!(PopSource::Retry.original("G", "T"), None);
+    assert_eq!(PopTopicKind::Retry.original("G", "T"), None);
 }
 
 #[test]
@@ -226,8 +235,8 @@ fn leases_are_void_when_they_must_be_read_again() {
     let leases = PopLeaseTable::default();
     let late = leases.invalidate();
     let era = leases.invalidate();
-    assert!(!leases.replace(LeaseTableLoader::default(), late));
-    assert!(leases.replace(LeaseTableLoader::default(), era) && leases.is_loaded());
+    assert!(!leases.replace(PopLeaseTableLoader::default(), late));
+    assert!(leases.replace(PopLeaseTableLoader::default(), era) && leases.is_loaded());
     let consumption = leases.open("G", "T");
     assert!(consumption.lock().is_some());
     assert!(Arc::ptr_eq(&consumption, &leases.open("G", "T")));
@@ -242,14 +251,14 @@ fn leases_are_void_when_they_must_be_read_again() {
 
 #[test]
 fn a_million_messages_on_lease_need_little_memory() {
-    let mut queue = QueueLeases::new(0);
+    let mut queue = QueuePopLeases::new(0);
     for batch in 0..31_250 {
         let offsets: Vec<i64> = (batch * 32..(batch + 1) * 32).collect();
         leased(&mut queue, &offsets, (batch + 1) * 32, batch);
     }
     assert_eq!((queue.messages(), queue.batches()), (1_000_000, 31_250));
     // Each batch is in two ordered maps, whose nodes are at least half full.
-    let entry = size_of::<(PopBatchId, LeasedBatch)>() + size_of::<(i64, PopBatchId)>();
+    let entry = size_of::<(PopBatchId, LeasedPopBatch)>() + size_of::<(i64, PopBatchId)>();
     assert!(entry <= 88, "{entry} bytes");
 }
 
@@ -288,7 +297,7 @@ struct LeaseSimulation {
     log: Vec<SimLogRecord>,
     /// Everything before this position survives a crash.
     safe: usize,
-    queues: BTreeMap<PopQueueId, QueueLeases>,
+    queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// The committed offsets in the file.
     saved: BTreeMap<PopQueueId, i64>,
     /// Position in the log from which the leases are read.
@@ -306,7 +315,10 @@ impl LeaseSimulation {
             now: 1,
             log: Vec::new(),
             safe: 0,
-            queues: BTreeMap::from([(TOPIC, QueueLeases::new(0)), (RETRY, QueueLeases::new(0))]),
+            queues: BTreeMap::from([
+                (TOPIC, QueuePopLeases::new(0)),
+                (RETRY, QueuePopLeases::new(0)),
+            ]),
             saved: BTreeMap::from([(TOPIC, 0), (RETRY, 0)]),
             begin: 0,
             simple: BTreeMap::new(),
@@ -334,8 +346,8 @@ impl LeaseSimulation {
     }
 
     /// Stores the changes and carries them out.
-    fn change(&mut self, queue: PopQueueId, changes: &[LeaseChange]) {
-        let mut writer = LeaseRecordWriter::default();
+    fn change(&mut self, queue: PopQueueId, changes: &[PopLeaseChange]) {
+        let mut writer = PopLeaseRecordWriter::default();
         for change in changes {
             writer.push("G", "T", queue, change);
             self.queues.get_mut(&queue).unwrap().apply(change);
@@ -369,7 +381,7 @@ impl LeaseSimulation {
             return;
         };
         self.change(id, std::slice::from_ref(&change));
-        let LeaseChange::Leased { id: batch, .. } = change else {
+        let PopLeaseChange::Leased { id: batch, .. } = change else {
             panic!("{change:?}");
         };
         for offset in offsets {
@@ -435,7 +447,7 @@ impl LeaseSimulation {
                     );
                 }
                 let queue = &self.queues[&id];
-                let released: Vec<LeaseChange> = offsets
+                let released: Vec<PopLeaseChange> = offsets
                     .iter()
                     .map(|at| queue.release(batch, *at).unwrap())
                     .collect();
@@ -450,7 +462,7 @@ impl LeaseSimulation {
     fn summarize(&mut self) {
         let begin = self.log.len();
         for id in [TOPIC, RETRY] {
-            let summary: Vec<LeaseChange> = self.queues[&id].summary().collect();
+            let summary: Vec<PopLeaseChange> = self.queues[&id].summary().collect();
             self.change(id, &summary);
         }
         self.safe = self.log.len();
@@ -477,7 +489,7 @@ impl LeaseSimulation {
         // It first waits until everything that it has is on disk.
         self.safe = self.log.len();
         let before = std::mem::take(&mut self.queues);
-        let mut reading = LeaseTableLoader::default();
+        let mut reading = PopLeaseTableLoader::default();
         for item in &self.log[self.begin..] {
             if let SimLogRecord::Leases(body) = item {
                 reading.record(body, |_, _, _| true).unwrap();
@@ -491,7 +503,10 @@ impl LeaseSimulation {
             let end = content.len() as i64;
             // Offsets beyond the end of their queue are corrected before.
             let committed = self.saved[&id].min(end);
-            let queue = self.queues.entry(id).or_insert(QueueLeases::new(committed));
+            let queue = self
+                .queues
+                .entry(id)
+                .or_insert(QueuePopLeases::new(committed));
             queue.skip_to(committed);
             queue.truncate(end);
             if !loses {
@@ -512,7 +527,7 @@ impl LeaseSimulation {
                 self.simple.insert((id, offset), ModelLeaseState::Done);
             }
             for change in queue.summary() {
-                let LeaseChange::Leased {
+                let PopLeaseChange::Leased {
                     id: batch,
                     batch: messages,
                     ..

@@ -2,7 +2,7 @@
 //! it is about to stop.
 
 use super::{RaftMember, RaftMemberError};
-use crate::entry::{EntryLog, HardStateStore};
+use crate::entry::{HardStateStore, RaftEntryLog};
 
 /// After this many ticks without progress a disk counts as hanging: 3 s. A slow disk finishes one
 /// round of writes sooner.
@@ -32,7 +32,7 @@ pub enum LeaderIneligibility {
     Stalled,
 }
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Prepares the stop of this member: it does not lead from now on, and transfers the leadership
     /// if it has it.
     pub fn retire(&mut self) -> Result<(), RaftMemberError> {

@@ -2,20 +2,20 @@
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::{APPEND_BYTES, CommitWatermark, RaftMember, RaftMemberError};
-use crate::entry::{EntryDescriptor, EntryLog, HardStateStore, RaftEntryKind};
-use crate::gate::GateClosed;
+use super::{APPEND_BYTES, RaftCommitWatermark, RaftMember, RaftMemberError};
+use crate::entry::{HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog};
+use crate::gate::RaftProposalRejection;
 use crate::message::{MAX_ENTRIES, RaftSnapshot};
 use crate::storage::to_entry;
 
 /// The entries, frames and snapshot of a message that are not yet in the log.
-pub(super) struct StagedEntries<'a> {
-    pub(super) entries: &'a [EntryDescriptor],
+pub(super) struct StagedRaftEntries<'a> {
+    pub(super) entries: &'a [RaftEntryDescriptor],
     pub(super) frames: &'a [u8],
     pub(super) snapshot: Option<&'a RaftSnapshot>,
 }
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Takes the frames that the send path appended, and proposes them.
     pub fn propose_pending(&mut self) -> Result<(), RaftMemberError> {
         if self.leading.is_none() {
@@ -54,7 +54,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             {
                 // The library refused. These frames and all frames behind them never become
                 // entries.
-                self.gate.close(GateClosed::Paused);
+                self.gate.close(RaftProposalRejection::Paused);
                 self.drop_frames(rest)?;
                 if self.leading.is_some() && self.opened && self.transfer.is_none() {
                     self.open_gate();
@@ -71,7 +71,10 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Cuts frames that got an index and will not become entries off the log. The gate is closed.
-    pub(super) fn drop_frames(&mut self, first: &[EntryDescriptor]) -> Result<(), RaftMemberError> {
+    pub(super) fn drop_frames(
+        &mut self,
+        first: &[RaftEntryDescriptor],
+    ) -> Result<(), RaftMemberError> {
         let mut behind = Vec::new();
         self.gate.take(&mut behind);
         let log = &mut self.raw.mut_store().log;
@@ -100,7 +103,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         &mut self,
         first: u64,
         entries: &[Entry],
-        staged: Option<StagedEntries<'_>>,
+        staged: Option<StagedRaftEntries<'_>>,
     ) -> Result<(), RaftMemberError> {
         let store = self.raw.mut_store();
         if first <= store.log.last_index() {
@@ -169,15 +172,17 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 }
 
 /// Where the committed part of the log ends.
-pub(super) fn watermark(log: &impl EntryLog, committed: u64) -> CommitWatermark {
+pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> RaftCommitWatermark {
     let base = log.base();
     let position = if committed <= base.index {
         Some(base.position)
     } else {
         log.entry(committed).map(|d| d.end())
     };
-    position.map_or(CommitWatermark::default(), |position| CommitWatermark {
-        index: committed,
-        position,
+    position.map_or(RaftCommitWatermark::default(), |position| {
+        RaftCommitWatermark {
+            index: committed,
+            position,
+        }
     })
 }

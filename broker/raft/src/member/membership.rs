@@ -6,22 +6,22 @@ use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 
 use super::{MAX_LAG_ENTRIES, RaftMember, RaftMemberError, RaftRequestError};
 use crate::entry::{
-    EntryLog, HardStateStore, MAX_ADDRESS, MAX_MEMBERS, Membership, MembershipChange,
+    HardStateStore, MAX_ADDRESS, MAX_MEMBERS, Membership, RaftEntryLog, RaftMembershipChange,
 };
-use crate::gate::GateClosed;
+use crate::gate::RaftProposalRejection;
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes one membership change and returns its index. The change is in force when
     /// [`RaftOutput::conf`](super::Output::conf) reports it.
     pub fn propose(
         &mut self,
-        change: MembershipChange,
+        change: RaftMembershipChange,
     ) -> Result<Result<u64, RaftRequestError>, RaftMemberError> {
         if let Err(refused) = self.allowed(&change) {
             return Ok(Err(refused));
         }
         // Frames that have an index come before the change. The gate opens again behind it.
-        self.gate.close(GateClosed::Paused);
+        self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
         if self.leading.is_none() {
             return Ok(Err(RaftRequestError::NotLeader));
@@ -54,7 +54,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             .map_or(&NOBODY, |(_, conf)| conf)
     }
 
-    fn allowed(&self, change: &MembershipChange) -> Result<(), RaftRequestError> {
+    fn allowed(&self, change: &RaftMembershipChange) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
             return Err(RaftRequestError::NotLeader);
         }
@@ -66,13 +66,13 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         let id = change.id();
         let next = conf.after(change);
         match change {
-            MembershipChange::AddLearner { address, .. } => {
+            RaftMembershipChange::AddLearner { address, .. } => {
                 let room = next.voters.len() + next.learners.len() <= MAX_MEMBERS;
                 if conf.contains(id) || id == 0 || !room || address.len() > MAX_ADDRESS {
                     return Err(RaftRequestError::Member(id));
                 }
             }
-            MembershipChange::Promote { .. } => {
+            RaftMembershipChange::Promote { .. } => {
                 let Some(progress) = raft.prs().get(id).filter(|_| conf.learners.contains(&id))
                 else {
                     return Err(RaftRequestError::Member(id));
@@ -82,7 +82,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                     return Err(RaftRequestError::Lagging { id, lag });
                 }
             }
-            MembershipChange::Remove { .. } => {
+            RaftMembershipChange::Remove { .. } => {
                 if !conf.contains(id) || id == self.id {
                     return Err(RaftRequestError::Member(id));
                 }
@@ -122,7 +122,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                     ));
                 }
             };
-            let change = MembershipChange::decode(&payload)
+            let change = RaftMembershipChange::decode(&payload)
                 .ok_or(RaftMemberError::State("a change of the membership is none"))?;
             let mut applied = ConfChange::default();
             applied.set_node_id(change.id());
@@ -133,7 +133,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             store.changes.remove(&entry.index);
             store.hard.confs.push((entry.index, next.clone()));
             store.hard.commit = store.hard.commit.max(entry.index);
-            if matches!(change, MembershipChange::Remove { .. }) {
+            if matches!(change, RaftMembershipChange::Remove { .. }) {
                 self.rejoined.remove(&change.id());
                 self.barriers.remove(&change.id());
                 self.unsure.remove(&change.id());
@@ -155,10 +155,10 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 }
 
-fn change_type(change: &MembershipChange) -> ConfChangeType {
+fn change_type(change: &RaftMembershipChange) -> ConfChangeType {
     match change {
-        MembershipChange::AddLearner { .. } => ConfChangeType::AddLearnerNode,
-        MembershipChange::Promote { .. } => ConfChangeType::AddNode,
-        MembershipChange::Remove { .. } => ConfChangeType::RemoveNode,
+        RaftMembershipChange::AddLearner { .. } => ConfChangeType::AddLearnerNode,
+        RaftMembershipChange::Promote { .. } => ConfChangeType::AddNode,
+        RaftMembershipChange::Remove { .. } => ConfChangeType::RemoveNode,
     }
 }

@@ -5,13 +5,15 @@ use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{APPEND_BYTES, RaftMember};
-use crate::entry::{EntryDescriptor, EntryLog, HardStateStore, MAX_MEMBERS, RecoveryState};
-use crate::message::{MAX_ENTRIES, PeerMessage, PeerMessageType, RaftSnapshot};
+use crate::entry::{
+    HardStateStore, MAX_MEMBERS, RaftEntryDescriptor, RaftEntryLog, RaftMemberRecoveryState,
+};
+use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnapshot};
 use crate::storage::{to_conf_state, to_entry};
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Whether the library may see the message. It panics on messages that no correct member sends.
-    pub(super) fn admit(&mut self, m: &mut PeerMessage, frames: &[u8]) -> bool {
+    pub(super) fn admit(&mut self, m: &mut RaftPeerMessage, frames: &[u8]) -> bool {
         if m.to != self.id || m.from == self.id || m.frames_len() != frames.len() as u64 {
             return false;
         }
@@ -44,7 +46,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         let log = &raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
         match m.kind {
-            PeerMessageType::Append => {
+            RaftPeerMessageType::Append => {
                 if !self.placed || m.log_term > m.term {
                     return false;
                 }
@@ -61,7 +63,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 });
                 whole && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
             }
-            PeerMessageType::Heartbeat => {
+            RaftPeerMessageType::Heartbeat => {
                 // A member that may have lost its tail must not apply the leader's commit index to
                 // its own log.
                 if !self.sound() || m.commit > last {
@@ -69,13 +71,13 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 }
                 true
             }
-            PeerMessageType::AppendResponse => m.index <= last && m.reject_hint <= last,
-            PeerMessageType::Snapshot => m.snapshot.as_ref().is_some_and(|s| {
+            RaftPeerMessageType::AppendResponse => m.index <= last && m.reject_hint <= last,
+            RaftPeerMessageType::Snapshot => m.snapshot.as_ref().is_some_and(|s| {
                 !s.conf.voters.is_empty()
                     && s.base.term <= m.term
                     && (s.base.index == 0) == (s.base.term == 0)
             }),
-            PeerMessageType::TimeoutNow => {
+            RaftPeerMessageType::TimeoutNow => {
                 m.from == raft.leader_id
                     && m.term == raft.term
                     && log.persisted == last
@@ -84,12 +86,13 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             // A member that has forgotten its votes grants one only to a request that was sent in
             // this session. An older request may be older than a vote that it has forgotten.
-            PeerMessageType::Vote
-                if self.standing() == RecoveryState::Empty && m.to_session != self.session() =>
+            RaftPeerMessageType::Vote
+                if self.standing() == RaftMemberRecoveryState::Empty
+                    && m.to_session != self.session() =>
             {
                 false
             }
-            PeerMessageType::Vote | PeerMessageType::PreVote => {
+            RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote => {
                 m.commit_term <= m.term && m.log_term <= m.term
             }
             _ => true,
@@ -98,7 +101,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Whether a leader lacks an entry that is committed here. No correct group has such a leader.
     /// The library would not notice, and tell the leader that the logs are equal up to there.
-    pub(super) fn contradicts(&self, m: &PeerMessage) -> bool {
+    pub(super) fn contradicts(&self, m: &RaftPeerMessage) -> bool {
         let raft = &self.raw.raft;
         let term = self.log().term(m.index);
         m.term >= raft.term
@@ -112,7 +115,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         let Some(kind) = to_kind(m.get_msg_type()) else {
             return;
         };
-        let mut ours = PeerMessage::new(kind, self.id, m.to);
+        let mut ours = RaftPeerMessage::new(kind, self.id, m.to);
         ours.term = m.term;
         ours.log_term = m.log_term;
         ours.index = m.index;
@@ -122,8 +125,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         ours.reject_hint = m.reject_hint;
         ours.context = m.context.to_vec();
         match kind {
-            PeerMessageType::Append => return self.send_entries(ours, &m.entries),
-            PeerMessageType::Snapshot => {
+            RaftPeerMessageType::Append => return self.send_entries(ours, &m.entries),
+            RaftPeerMessageType::Snapshot => {
                 let store = self.raw.store();
                 let base = store.log.base();
                 let conf = store.hard.conf_at(base.index).cloned();
@@ -136,21 +139,23 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 };
                 ours.snapshot = Some(Box::new(RaftSnapshot { base, conf }));
             }
-            PeerMessageType::RejoinResponse => {
+            RaftPeerMessageType::RejoinResponse => {
                 if let Some(entry) = m.take_entries().first() {
                     ours.context = entry.data.to_vec();
                 }
             }
-            PeerMessageType::Vote | PeerMessageType::PreVote
+            RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
                 if !self.placed && self.log().last_index() > 0 =>
             {
                 return;
             }
-            PeerMessageType::VoteResponse if !m.reject => self.granted = Some((m.term, m.to)),
-            PeerMessageType::HeartbeatResponse if self.standing() == RecoveryState::Empty => {
+            RaftPeerMessageType::VoteResponse if !m.reject => self.granted = Some((m.term, m.to)),
+            RaftPeerMessageType::HeartbeatResponse
+                if self.standing() == RaftMemberRecoveryState::Empty =>
+            {
                 ours.context.clear()
             }
-            PeerMessageType::AppendResponse if !m.reject => {
+            RaftPeerMessageType::AppendResponse if !m.reject => {
                 if !self.sound() {
                     // A member that may have lost entries may acknowledge only entries that are
                     // committed already.
@@ -168,7 +173,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Sends the entries of one library message. They may need several messages, each with about
     /// [`APPEND_BYTES`] of frames.
-    fn send_entries(&mut self, head: PeerMessage, entries: &[Entry]) {
+    fn send_entries(&mut self, head: RaftPeerMessage, entries: &[Entry]) {
         let mut now = head.clone();
         let mut bytes = 0;
         for entry in entries {
@@ -197,55 +202,55 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    pub(super) fn send(&mut self, mut m: PeerMessage) {
+    pub(super) fn send(&mut self, mut m: RaftPeerMessage) {
         let unfit = self.unfit_at.is_some();
         let hard = &self.raw.store().hard;
         m.session = hard.session;
         m.to_session = self.sessions.get(&m.to).copied().unwrap_or(0);
-        m.unsure = hard.standing != RecoveryState::Recovered;
-        m.blank = hard.standing == RecoveryState::Empty;
+        m.unsure = hard.standing != RaftMemberRecoveryState::Recovered;
+        m.blank = hard.standing == RaftMemberRecoveryState::Empty;
         m.unfit = unfit;
         m.all_voted = self.leading.is_some() && self.all_voted == Some(self.raw.raft.term);
         self.out.messages.push(m);
     }
 }
 
-fn to_kind(kind: MessageType) -> Option<PeerMessageType> {
+fn to_kind(kind: MessageType) -> Option<RaftPeerMessageType> {
     Some(match kind {
-        MessageType::MsgAppend => PeerMessageType::Append,
-        MessageType::MsgAppendResponse => PeerMessageType::AppendResponse,
-        MessageType::MsgRequestVote => PeerMessageType::Vote,
-        MessageType::MsgRequestVoteResponse => PeerMessageType::VoteResponse,
-        MessageType::MsgSnapshot => PeerMessageType::Snapshot,
-        MessageType::MsgHeartbeat => PeerMessageType::Heartbeat,
-        MessageType::MsgHeartbeatResponse => PeerMessageType::HeartbeatResponse,
-        MessageType::MsgTimeoutNow => PeerMessageType::TimeoutNow,
-        MessageType::MsgReadIndexResp => PeerMessageType::RejoinResponse,
-        MessageType::MsgRequestPreVote => PeerMessageType::PreVote,
-        MessageType::MsgRequestPreVoteResponse => PeerMessageType::PreVoteResponse,
+        MessageType::MsgAppend => RaftPeerMessageType::Append,
+        MessageType::MsgAppendResponse => RaftPeerMessageType::AppendResponse,
+        MessageType::MsgRequestVote => RaftPeerMessageType::Vote,
+        MessageType::MsgRequestVoteResponse => RaftPeerMessageType::VoteResponse,
+        MessageType::MsgSnapshot => RaftPeerMessageType::Snapshot,
+        MessageType::MsgHeartbeat => RaftPeerMessageType::Heartbeat,
+        MessageType::MsgHeartbeatResponse => RaftPeerMessageType::HeartbeatResponse,
+        MessageType::MsgTimeoutNow => RaftPeerMessageType::TimeoutNow,
+        MessageType::MsgReadIndexResp => RaftPeerMessageType::RejoinResponse,
+        MessageType::MsgRequestPreVote => RaftPeerMessageType::PreVote,
+        MessageType::MsgRequestPreVoteResponse => RaftPeerMessageType::PreVoteResponse,
         _ => return None,
     })
 }
 
 pub(super) fn to_raft(
-    m: PeerMessage,
-    entries: &[EntryDescriptor],
+    m: RaftPeerMessage,
+    entries: &[RaftEntryDescriptor],
     snapshot: Option<&RaftSnapshot>,
 ) -> Message {
     let mut to = Message::default();
     to.set_msg_type(match m.kind {
-        PeerMessageType::Append => MessageType::MsgAppend,
-        PeerMessageType::AppendResponse => MessageType::MsgAppendResponse,
-        PeerMessageType::Vote => MessageType::MsgRequestVote,
-        PeerMessageType::VoteResponse => MessageType::MsgRequestVoteResponse,
-        PeerMessageType::Snapshot => MessageType::MsgSnapshot,
-        PeerMessageType::Heartbeat => MessageType::MsgHeartbeat,
-        PeerMessageType::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
-        PeerMessageType::TimeoutNow => MessageType::MsgTimeoutNow,
-        PeerMessageType::Rejoin => MessageType::MsgReadIndex,
-        PeerMessageType::RejoinResponse => MessageType::MsgReadIndexResp,
-        PeerMessageType::PreVote => MessageType::MsgRequestPreVote,
-        PeerMessageType::PreVoteResponse => MessageType::MsgRequestPreVoteResponse,
+        RaftPeerMessageType::Append => MessageType::MsgAppend,
+        RaftPeerMessageType::AppendResponse => MessageType::MsgAppendResponse,
+        RaftPeerMessageType::Vote => MessageType::MsgRequestVote,
+        RaftPeerMessageType::VoteResponse => MessageType::MsgRequestVoteResponse,
+        RaftPeerMessageType::Snapshot => MessageType::MsgSnapshot,
+        RaftPeerMessageType::Heartbeat => MessageType::MsgHeartbeat,
+        RaftPeerMessageType::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
+        RaftPeerMessageType::TimeoutNow => MessageType::MsgTimeoutNow,
+        RaftPeerMessageType::Rejoin => MessageType::MsgReadIndex,
+        RaftPeerMessageType::RejoinResponse => MessageType::MsgReadIndexResp,
+        RaftPeerMessageType::PreVote => MessageType::MsgRequestPreVote,
+        RaftPeerMessageType::PreVoteResponse => MessageType::MsgRequestPreVoteResponse,
     });
     to.from = m.from;
     to.to = m.to;

@@ -4,11 +4,11 @@
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 
 use super::{HEARTBEAT_TICKS, RaftMember, RaftMemberError};
-use crate::entry::{EntryLog, HardStateStore, RecoveryState};
-use crate::gate::GateClosed;
-use crate::message::{PeerMessage, PeerMessageType, RaftSnapshot};
+use crate::entry::{HardStateStore, RaftEntryLog, RaftMemberRecoveryState};
+use crate::gate::RaftProposalRejection;
+use crate::message::{RaftPeerMessage, RaftPeerMessageType, RaftSnapshot};
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Lets this member vote and acknowledge from now on.
     pub(super) fn recover(&mut self) -> Result<(), RaftMemberError> {
         let raft = &mut self.raw.raft;
@@ -17,7 +17,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             // vote for another candidate.
             raft.vote = raft.leader_id;
         }
-        self.raw.mut_store().hard.standing = RecoveryState::Recovered;
+        self.raw.mut_store().hard.standing = RaftMemberRecoveryState::Recovered;
         self.placed = true;
         self.save()
     }
@@ -48,7 +48,11 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             return;
         }
         self.asked_at = self.ticks;
-        let mut m = PeerMessage::new(PeerMessageType::Rejoin, self.id, self.raw.raft.leader_id);
+        let mut m = RaftPeerMessage::new(
+            RaftPeerMessageType::Rejoin,
+            self.id,
+            self.raw.raft.leader_id,
+        );
         m.term = self.raw.raft.term;
         m.index = if self.placed {
             self.log().last_index()
@@ -61,7 +65,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Answers a follower that lost something: the leader forgets what the follower once
     /// acknowledged, and sends the commit index.
-    pub(super) fn rejoin(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
+    pub(super) fn rejoin(&mut self, m: &RaftPeerMessage) -> Result<(), RaftMemberError> {
         let from = m.from;
         if self.leading.is_none() || m.term != self.raw.raft.term || m.context.is_empty() {
             return Ok(());
@@ -79,7 +83,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         if m.blank && m.index == 0 && base.index == 0 {
             let hard = &self.raw.store().hard;
             if let Some(conf) = hard.conf_at(0).cloned() {
-                let mut place = PeerMessage::new(PeerMessageType::Snapshot, self.id, from);
+                let mut place = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, self.id, from);
                 place.term = self.raw.raft.term;
                 place.snapshot = Some(Box::new(RaftSnapshot { base, conf }));
                 self.send(place);
@@ -114,14 +118,14 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// whose index it gets here, is committed without its help. An earlier vote of the member could
     /// still count for a candidate of a later term. But after this commit, that candidate cannot
     /// win: a majority has the entry, and the candidate lacks it.
-    fn respond_to_empty_member(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
+    fn respond_to_empty_member(&mut self, m: &RaftPeerMessage) -> Result<(), RaftMemberError> {
         if !self.opened || self.transfer.is_some() {
             return Ok(());
         }
         let index = match self.barriers.get(&m.from) {
             Some(&(session, index)) if session == m.session => index,
             _ => {
-                self.gate.close(GateClosed::Paused);
+                self.gate.close(RaftProposalRejection::Paused);
                 self.propose_frames()?;
                 let index = self.raw.raft.raft_log.last_index() + 1;
                 let mut proposal = Message::default();
@@ -140,7 +144,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 index
             }
         };
-        let mut response = PeerMessage::new(PeerMessageType::RejoinResponse, self.id, m.from);
+        let mut response =
+            RaftPeerMessage::new(RaftPeerMessageType::RejoinResponse, self.id, m.from);
         response.term = self.raw.raft.term;
         response.index = index;
         response.context = m.context.clone();
@@ -149,7 +154,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Gives a member with an empty volume the first configuration of the group.
-    pub(super) fn place(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
+    pub(super) fn place(&mut self, m: &RaftPeerMessage) -> Result<(), RaftMemberError> {
         let Some(snapshot) = m.snapshot.as_ref() else {
             return Ok(());
         };
@@ -228,7 +233,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         }
         let raft = &self.raw.raft;
         let log = self.log();
-        let blank = self.standing() == RecoveryState::Empty;
+        let blank = self.standing() == RaftMemberRecoveryState::Empty;
         let read = self.read.is_some_and(|(index, term)| {
             index <= raft.raft_log.committed
                 && index <= log.persisted()

@@ -1,8 +1,8 @@
 //! Leadership transfer.
 
 use super::{MAX_LAG_ENTRIES, RaftMember, RaftRequestError};
-use crate::entry::{EntryLog, HardStateStore};
-use crate::gate::GateClosed;
+use crate::entry::{HardStateStore, RaftEntryLog};
+use crate::gate::RaftProposalRejection;
 
 /// A transfer must be complete within this many ticks: 500 ms, because the group takes no sends
 /// meanwhile.
@@ -21,7 +21,7 @@ pub(super) enum LeaderTransferState {
     Asked { until: u64 },
 }
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
     /// the other member to take over. The transfer is given up after 500 ms.
     /// [`RaftOutput::role`](super::Output::role) reports that it is complete.
@@ -47,7 +47,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         if !self.active(to) || lag > MAX_LAG_ENTRIES || self.unsure.contains(&to) {
             return Err(RaftRequestError::Lagging { id: to, lag });
         }
-        self.gate.close(GateClosed::Paused);
+        self.gate.close(RaftProposalRejection::Paused);
         self.transfer = Some(LeaderTransferState::Draining {
             to,
             until: self.ticks + TRANSFER_TICKS,

@@ -7,8 +7,8 @@ use raft::eraftpb::Message;
 
 use super::messages::to_raft;
 use super::{ELECTION_TICKS, LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
-use crate::entry::{EntryLog, HardStateStore};
-use crate::message::{PeerMessage, PeerMessageType};
+use crate::entry::{HardStateStore, RaftEntryLog};
+use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 
 /// If too few voters may acknowledge, the leader steps down after this many ticks: 1 s. All of them
 /// can vote in the next election.
@@ -21,12 +21,12 @@ const LOST_TICKS: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct VoteTally {
     term: u64,
-    kind: Option<PeerMessageType>,
+    kind: Option<RaftPeerMessageType>,
     granted: BTreeSet<u64>,
     withheld: Vec<Message>,
 }
 
-impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
+impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Reports that the connection to a member broke. If that member led, this one campaigns soon
     /// unless it gets another message of it.
     pub fn peer_lost(&mut self, id: u64) {
@@ -67,11 +67,11 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Counts a granted vote. It counts at once if both members may vote and acknowledge. Otherwise
     /// it counts when all voters have granted theirs.
-    pub(super) fn count_vote(&mut self, m: PeerMessage) -> Result<(), RaftMemberError> {
+    pub(super) fn count_vote(&mut self, m: RaftPeerMessage) -> Result<(), RaftMemberError> {
         let raft = &self.raw.raft;
         // A pre-vote is for the next term.
         let current = match m.kind {
-            PeerMessageType::PreVoteResponse => {
+            RaftPeerMessageType::PreVoteResponse => {
                 raft.state == StateRole::PreCandidate && m.term == raft.term + 1
             }
             _ => {
@@ -102,7 +102,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             .all(|id| id == self.id || self.ballot.granted.contains(&id));
         let (kind, term) = (m.kind, m.term);
         let m = to_raft(m, &[], None);
-        if all && kind == PeerMessageType::VoteResponse {
+        if all && kind == RaftPeerMessageType::VoteResponse {
             self.all_voted = Some(term);
         }
         if counts || all {

@@ -19,7 +19,7 @@ pub struct MetadataCheckpoint {
     pub end: u64,
     /// The last entry of every row has this index or a higher one; 0 if no row came from an entry.
     pub oldest: u64,
-    /// [`super::MetadataLedger::is_complete`].
+    /// [`super::ReplicatedMetadataState::is_complete`].
     pub complete: bool,
     /// Possible checksums of the file of topics: of the content before and after its last write.
     pub topics: [u32; 2],

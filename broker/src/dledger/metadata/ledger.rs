@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use broker_core::access::users::User;
-use broker_core::metadata::committer::{MetadataChanges, SubscriptionGroupRow, json_size};
+use broker_core::metadata::committer::{MetadataChangeBatch, SubscriptionGroupRow, json_size};
 use protocol::body::TopicConfig;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum MetadataKey {
+enum ReplicatedMetadataKey {
     Topic(String),
     Group(String),
     User(String),
 }
 
 #[derive(Clone, Debug)]
-struct MetadataRow<T> {
+struct ReplicatedMetadataRow<T> {
     value: T,
     /// The last entry that contains this row; 0 for a row that came from no entry.
     index: u64,
@@ -26,15 +26,15 @@ struct MetadataRow<T> {
 /// Topics, groups and users as they follow from the log up to some index. Two values are equal if
 /// their rows are, whatever entries the rows came from.
 #[derive(Clone, Debug, Default)]
-pub struct MetadataTables {
-    topics: BTreeMap<String, MetadataRow<TopicConfig>>,
-    groups: BTreeMap<String, MetadataRow<SubscriptionGroupRow>>,
-    users: BTreeMap<String, MetadataRow<User>>,
-    by_age: BTreeSet<(u64, MetadataKey)>,
+pub struct ReplicatedMetadataTables {
+    topics: BTreeMap<String, ReplicatedMetadataRow<TopicConfig>>,
+    groups: BTreeMap<String, ReplicatedMetadataRow<SubscriptionGroupRow>>,
+    users: BTreeMap<String, ReplicatedMetadataRow<User>>,
+    by_age: BTreeSet<(u64, ReplicatedMetadataKey)>,
     pub(super) bytes: u64,
 }
 
-impl PartialEq for MetadataTables {
+impl PartialEq for ReplicatedMetadataTables {
     fn eq(&self, other: &Self) -> bool {
         self.topics().eq(other.topics())
             && self.groups().eq(other.groups())
@@ -42,7 +42,7 @@ impl PartialEq for MetadataTables {
     }
 }
 
-impl MetadataTables {
+impl ReplicatedMetadataTables {
     /// Creates metadata with these rows, as if all came from the entry `index`; 0 for rows that
     /// came from no entry.
     pub fn of(
@@ -90,29 +90,29 @@ impl MetadataTables {
 
     /// The lowest index among the last entries of all rows; `None` if no row came from an entry.
     pub fn oldest(&self) -> Option<u64> {
-        let first = (1, MetadataKey::Topic(String::new()));
+        let first = (1, ReplicatedMetadataKey::Topic(String::new()));
         self.by_age.range(first..).next().map(|(index, _)| *index)
     }
 
     /// Applies the changes of the entry at `index`.
-    pub fn apply(&mut self, index: u64, changes: &MetadataChanges) {
+    pub fn apply(&mut self, index: u64, changes: &MetadataChangeBatch) {
         for topic in &changes.topics {
             self.put_topic(index, topic.clone());
         }
         for name in &changes.deleted_topics {
-            self.remove(&MetadataKey::Topic(name.clone()));
+            self.remove(&ReplicatedMetadataKey::Topic(name.clone()));
         }
         for group in &changes.groups {
             self.put_group(index, group.clone());
         }
         for group in &changes.deleted_groups {
-            self.remove(&MetadataKey::Group(group.name.clone()));
+            self.remove(&ReplicatedMetadataKey::Group(group.name.clone()));
         }
         for user in &changes.users {
             self.put_user(index, user.clone());
         }
         for name in &changes.deleted_users {
-            self.remove(&MetadataKey::User(name.clone()));
+            self.remove(&ReplicatedMetadataKey::User(name.clone()));
         }
         if changes.whole {
             for key in self.before(1) {
@@ -123,14 +123,14 @@ impl MetadataTables {
 
     fn put_topic(&mut self, index: u64, value: TopicConfig) {
         let name = value.topic_name.clone();
-        self.remove(&MetadataKey::Topic(name.clone()));
+        self.remove(&ReplicatedMetadataKey::Topic(name.clone()));
         self.by_age
-            .insert((index, MetadataKey::Topic(name.clone())));
+            .insert((index, ReplicatedMetadataKey::Topic(name.clone())));
         let bytes = json_size(&value);
         self.bytes += bytes;
         self.topics.insert(
             name,
-            MetadataRow {
+            ReplicatedMetadataRow {
                 value,
                 index,
                 bytes,
@@ -140,14 +140,14 @@ impl MetadataTables {
 
     fn put_group(&mut self, index: u64, value: SubscriptionGroupRow) {
         let name = value.config.group_name.clone();
-        self.remove(&MetadataKey::Group(name.clone()));
+        self.remove(&ReplicatedMetadataKey::Group(name.clone()));
         self.by_age
-            .insert((index, MetadataKey::Group(name.clone())));
+            .insert((index, ReplicatedMetadataKey::Group(name.clone())));
         let bytes = json_size(&value);
         self.bytes += bytes;
         self.groups.insert(
             name,
-            MetadataRow {
+            ReplicatedMetadataRow {
                 value,
                 index,
                 bytes,
@@ -157,13 +157,14 @@ impl MetadataTables {
 
     fn put_user(&mut self, index: u64, value: User) {
         let name = value.username.clone();
-        self.remove(&MetadataKey::User(name.clone()));
-        self.by_age.insert((index, MetadataKey::User(name.clone())));
+        self.remove(&ReplicatedMetadataKey::User(name.clone()));
+        self.by_age
+            .insert((index, ReplicatedMetadataKey::User(name.clone())));
         let bytes = json_size(&value);
         self.bytes += bytes;
         self.users.insert(
             name,
-            MetadataRow {
+            ReplicatedMetadataRow {
                 value,
                 index,
                 bytes,
@@ -171,11 +172,17 @@ impl MetadataTables {
         );
     }
 
-    fn remove(&mut self, key: &MetadataKey) {
+    fn remove(&mut self, key: &ReplicatedMetadataKey) {
         let gone = match key {
-            MetadataKey::Topic(name) => self.topics.remove(name).map(|row| (row.index, row.bytes)),
-            MetadataKey::Group(name) => self.groups.remove(name).map(|row| (row.index, row.bytes)),
-            MetadataKey::User(name) => self.users.remove(name).map(|row| (row.index, row.bytes)),
+            ReplicatedMetadataKey::Topic(name) => {
+                self.topics.remove(name).map(|row| (row.index, row.bytes))
+            }
+            ReplicatedMetadataKey::Group(name) => {
+                self.groups.remove(name).map(|row| (row.index, row.bytes))
+            }
+            ReplicatedMetadataKey::User(name) => {
+                self.users.remove(name).map(|row| (row.index, row.bytes))
+            }
         };
         if let Some((index, bytes)) = gone {
             self.by_age.remove(&(index, key.clone()));
@@ -184,7 +191,7 @@ impl MetadataTables {
     }
 
     /// Rows whose last entry lies before `index`, oldest first.
-    fn before(&self, index: u64) -> Vec<MetadataKey> {
+    fn before(&self, index: u64) -> Vec<ReplicatedMetadataKey> {
         let older = self.by_age.iter().take_while(|(at, _)| *at < index);
         older.map(|(_, key)| key.clone()).collect()
     }
@@ -195,7 +202,7 @@ impl MetadataTables {
 struct MetadataProposal {
     index: u64,
     position: u64,
-    changes: MetadataChanges,
+    changes: MetadataChangeBatch,
     /// Whether the broker already shows the change to clients.
     shown: bool,
 }
@@ -203,18 +210,18 @@ struct MetadataProposal {
 /// A member's knowledge of the metadata: the committed metadata, and its own changes that are not
 /// committed yet.
 #[derive(Clone, Debug, Default)]
-pub struct MetadataLedger {
+pub struct ReplicatedMetadataState {
     /// The committed metadata, shared with the thread that saves it.
-    pub(super) agreed: Arc<MetadataTables>,
+    pub(super) agreed: Arc<ReplicatedMetadataTables>,
     applied: u64,
-    /// The log contains every row, see [`MetadataChanges::whole`].
+    /// The log contains every row, see [`MetadataChangeBatch::whole`].
     complete: bool,
     proposed: VecDeque<MetadataProposal>,
 }
 
-impl MetadataLedger {
+impl ReplicatedMetadataState {
     /// Begins with metadata that was saved.
-    pub fn new(agreed: MetadataTables, applied: u64, complete: bool) -> Self {
+    pub fn new(agreed: ReplicatedMetadataTables, applied: u64, complete: bool) -> Self {
         Self {
             agreed: Arc::new(agreed),
             applied,
@@ -224,7 +231,7 @@ impl MetadataLedger {
     }
 
     /// The committed metadata, as far as it is applied here.
-    pub fn committed(&self) -> &Arc<MetadataTables> {
+    pub fn committed(&self) -> &Arc<ReplicatedMetadataTables> {
         &self.agreed
     }
 
@@ -239,8 +246,8 @@ impl MetadataLedger {
     }
 
     /// The metadata that a leader shows: the committed state with its own changes.
-    pub fn visible(&self) -> MetadataTables {
-        let mut tables = MetadataTables::clone(&self.agreed);
+    pub fn visible(&self) -> ReplicatedMetadataTables {
+        let mut tables = ReplicatedMetadataTables::clone(&self.agreed);
         for proposed in &self.proposed {
             tables.apply(proposed.index, &proposed.changes);
         }
@@ -249,7 +256,7 @@ impl MetadataLedger {
 
     /// Why these changes must wait: a topic that is being deleted cannot be created again before
     /// its queues are deleted.
-    pub fn conflict(&self, changes: &MetadataChanges) -> Option<&'static str> {
+    pub fn conflict(&self, changes: &MetadataChangeBatch) -> Option<&'static str> {
         let goes = |name: &String| {
             self.proposed
                 .iter()
@@ -260,8 +267,8 @@ impl MetadataLedger {
     }
 
     /// Adds a change that this member appended. The broker shows it after
-    /// [`MetadataLedger::mark_visible`].
-    pub fn propose(&mut self, index: u64, position: u64, changes: MetadataChanges) {
+    /// [`ReplicatedMetadataState::mark_visible`].
+    pub fn propose(&mut self, index: u64, position: u64, changes: MetadataChangeBatch) {
         debug_assert!(self.proposed.back().is_none_or(|p| p.index < index));
         self.proposed.push_back(MetadataProposal {
             index,
@@ -290,7 +297,7 @@ impl MetadataLedger {
 
     /// Applies the committed entry at `index`. Returns whether the broker still has to show its
     /// changes.
-    pub fn apply_committed(&mut self, index: u64, changes: &MetadataChanges) -> bool {
+    pub fn apply_committed(&mut self, index: u64, changes: &MetadataChangeBatch) -> bool {
         if index <= self.applied {
             return false;
         }
@@ -308,7 +315,7 @@ impl MetadataLedger {
     /// Drops this member's changes at this position and behind it, because their entries were cut
     /// off the log. With 0 it drops all, because this member is no longer leader and another leader
     /// decides about them. Returns the dropped changes, which the broker may still show.
-    pub fn truncate(&mut self, position: u64) -> Vec<MetadataChanges> {
+    pub fn truncate(&mut self, position: u64) -> Vec<MetadataChangeBatch> {
         let keep = self.proposed.partition_point(|p| p.position < position);
         self.proposed.drain(keep..).map(|p| p.changes).collect()
     }
@@ -316,45 +323,45 @@ impl MetadataLedger {
     /// Starts again with empty metadata: the log was reset and begins behind this index, and its
     /// entries contain all rows.
     pub fn reset(&mut self, index: u64) {
-        *self = Self::new(MetadataTables::default(), index, true);
+        *self = Self::new(ReplicatedMetadataTables::default(), index, true);
     }
 
     /// Rows that have to be appended again: those whose last entry lies before `index`, up to about
     /// `limit` bytes. Rows that a waiting change of this member concerns are left out. If the log
     /// does not contain every row yet, all rows that came from no entry come first.
-    pub fn rows_to_renew(&self, index: u64, limit: u64) -> MetadataChanges {
+    pub fn rows_to_renew(&self, index: u64, limit: u64) -> MetadataChangeBatch {
         let mut touched = HashSet::new();
         for MetadataProposal { changes, .. } in &self.proposed {
             if changes.whole && !self.complete {
-                return MetadataChanges::default();
+                return MetadataChangeBatch::default();
             }
             let topics = changes
                 .topics
                 .iter()
                 .map(|t| &t.topic_name)
                 .chain(&changes.deleted_topics);
-            touched.extend(topics.cloned().map(MetadataKey::Topic));
+            touched.extend(topics.cloned().map(ReplicatedMetadataKey::Topic));
             let groups = changes
                 .groups
                 .iter()
                 .map(|g| &g.config.group_name)
                 .chain(changes.deleted_groups.iter().map(|g| &g.name));
-            touched.extend(groups.cloned().map(MetadataKey::Group));
+            touched.extend(groups.cloned().map(ReplicatedMetadataKey::Group));
             let users = changes
                 .users
                 .iter()
                 .map(|u| &u.username)
                 .chain(&changes.deleted_users);
-            touched.extend(users.cloned().map(MetadataKey::User));
+            touched.extend(users.cloned().map(ReplicatedMetadataKey::User));
         }
         let (index, limit) = if self.complete {
             (index, limit)
         } else {
             (1, u64::MAX)
         };
-        let mut due = MetadataChanges {
+        let mut due = MetadataChangeBatch {
             whole: !self.complete,
-            ..MetadataChanges::default()
+            ..MetadataChangeBatch::default()
         };
         let mut bytes = 0;
         for key in self.agreed.before(index) {
@@ -362,19 +369,19 @@ impl MetadataLedger {
                 continue;
             }
             match key {
-                MetadataKey::Topic(name) => {
+                ReplicatedMetadataKey::Topic(name) => {
                     if let Some(row) = self.agreed.topics.get(&name) {
                         bytes += row.bytes;
                         due.topics.push(row.value.clone());
                     }
                 }
-                MetadataKey::Group(name) => {
+                ReplicatedMetadataKey::Group(name) => {
                     if let Some(row) = self.agreed.groups.get(&name) {
                         bytes += row.bytes;
                         due.groups.push(row.value.clone());
                     }
                 }
-                MetadataKey::User(name) => {
+                ReplicatedMetadataKey::User(name) => {
                     if let Some(row) = self.agreed.users.get(&name) {
                         bytes += row.bytes;
                         due.users.push(row.value.clone());

@@ -20,46 +20,46 @@ fn group(name: &str, retries: i32) -> SubscriptionGroupRow {
     }
 }
 
-fn without(topic: &str) -> MetadataChanges {
-    MetadataChanges {
+fn without(topic: &str) -> MetadataChangeBatch {
+    MetadataChangeBatch {
         deleted_topics: vec![topic.to_owned()],
-        ..MetadataChanges::default()
+        ..MetadataChangeBatch::default()
     }
 }
 
-fn names(tables: &MetadataTables) -> Vec<&str> {
+fn names(tables: &ReplicatedMetadataTables) -> Vec<&str> {
     tables.topics().map(|t| t.topic_name.as_str()).collect()
 }
 
 #[test]
 fn many_rows_are_several_entries_and_the_last_one_makes_them_whole() {
-    let changes = MetadataChanges {
+    let changes = MetadataChangeBatch {
         groups: vec![group("g", 1)],
         whole: true,
-        ..MetadataChanges::of_topics((0..50).map(|n| topic(&format!("T{n}"), 4)))
+        ..MetadataChangeBatch::of_topics((0..50).map(|n| topic(&format!("T{n}"), 4)))
     };
     let pieces = changes.clone().split_by_size(1_000);
     assert!(pieces.len() > 5);
     assert!(pieces.iter().all(|p| p.encode().len() < 1_200));
     let whole: Vec<bool> = pieces.iter().map(|p| p.whole).collect();
     assert!(whole.iter().rev().skip(1).all(|w| !w) && whole.last() == Some(&true));
-    let mut one = MetadataTables::default();
+    let mut one = ReplicatedMetadataTables::default();
     one.apply(1, &changes);
-    let mut many = MetadataTables::default();
+    let mut many = ReplicatedMetadataTables::default();
     pieces.iter().for_each(|piece| many.apply(1, piece));
     assert_eq!(one, many);
     assert_eq!(
-        MetadataChanges::default().split_by_size(10),
-        [MetadataChanges::default()]
+        MetadataChangeBatch::default().split_by_size(10),
+        [MetadataChangeBatch::default()]
     );
 }
 
 #[test]
 fn what_a_leader_shows_is_not_shown_again_and_what_others_said_is() {
-    let mut ledger = MetadataLedger::default();
+    let mut ledger = ReplicatedMetadataState::default();
     let (own, other) = (
-        MetadataChanges::of_topics([topic("T", 4)]),
-        MetadataChanges::of_topics([topic("U", 8)]),
+        MetadataChangeBatch::of_topics([topic("T", 4)]),
+        MetadataChangeBatch::of_topics([topic("U", 8)]),
     );
     ledger.propose(5, 500, own.clone());
     ledger.mark_visible(1);
@@ -75,22 +75,22 @@ fn what_a_leader_shows_is_not_shown_again_and_what_others_said_is() {
 
 #[test]
 fn an_entry_of_several_that_was_not_shown_is_shown_when_it_is_agreed_on() {
-    let mut ledger = MetadataLedger::default();
-    let changes = MetadataChanges::of_topics([topic("T", 4)]);
+    let mut ledger = ReplicatedMetadataState::default();
+    let changes = MetadataChangeBatch::of_topics([topic("T", 4)]);
     ledger.propose(5, 500, changes.clone());
-    ledger.propose(6, 600, MetadataChanges::of_topics([topic("U", 4)]));
+    ledger.propose(6, 600, MetadataChangeBatch::of_topics([topic("U", 4)]));
     ledger.mark_visible(1);
     assert!(ledger.apply_committed(5, &changes));
 }
 
 #[test]
 fn what_is_cut_off_the_log_is_taken_back() {
-    let mut ledger = MetadataLedger::default();
+    let mut ledger = ReplicatedMetadataState::default();
     for (index, position, name) in [(5, 500, "T"), (6, 600, "U"), (7, 700, "V")] {
         ledger.propose(
             index,
             position,
-            MetadataChanges::of_topics([topic(name, 4)]),
+            MetadataChangeBatch::of_topics([topic(name, 4)]),
         );
     }
     ledger.mark_visible(3);
@@ -105,14 +105,14 @@ fn what_is_cut_off_the_log_is_taken_back() {
 
 #[test]
 fn a_topic_is_not_made_anew_before_its_queues_are_gone() {
-    let mut ledger = MetadataLedger::default();
-    let make = MetadataChanges::of_topics([topic("T", 4)]);
+    let mut ledger = ReplicatedMetadataState::default();
+    let make = MetadataChangeBatch::of_topics([topic("T", 4)]);
     ledger.apply_committed(1, &make);
     ledger.propose(2, 200, without("T"));
     ledger.mark_visible(1);
     assert!(ledger.conflict(&make).is_some());
     assert_eq!(
-        ledger.conflict(&MetadataChanges::of_topics([topic("U", 4)])),
+        ledger.conflict(&MetadataChangeBatch::of_topics([topic("U", 4)])),
         None
     );
     assert_eq!(ledger.conflict(&without("T")), None);
@@ -122,9 +122,9 @@ fn a_topic_is_not_made_anew_before_its_queues_are_gone() {
 
 #[test]
 fn what_came_from_no_entry_is_said_by_the_first_leader_and_is_nothing_to_the_others() {
-    let rows = MetadataTables::of(0, [topic("Old", 4)], [group("old", 1)]);
-    let mut leader = MetadataLedger::new(rows.clone(), 9, false);
-    leader.apply_committed(10, &MetadataChanges::of_topics([topic("New", 4)]));
+    let rows = ReplicatedMetadataTables::of(0, [topic("Old", 4)], [group("old", 1)]);
+    let mut leader = ReplicatedMetadataState::new(rows.clone(), 9, false);
+    leader.apply_committed(10, &MetadataChangeBatch::of_topics([topic("New", 4)]));
     assert_eq!(leader.committed().oldest(), Some(10));
     let due = leader.rows_to_renew(1, 1);
     assert_eq!(
@@ -134,15 +134,15 @@ fn what_came_from_no_entry_is_said_by_the_first_leader_and_is_nothing_to_the_oth
     leader.propose(11, 1_100, due.clone());
     assert_eq!(
         leader.rows_to_renew(1, 1),
-        MetadataChanges::default(),
+        MetadataChangeBatch::default(),
         "it is on its way"
     );
     leader.apply_committed(11, &due);
     assert!(leader.is_complete());
-    assert_eq!(leader.rows_to_renew(1, 1), MetadataChanges::default());
-    let left = MetadataTables::of(0, [topic("Mine", 4), topic("Old", 8)], []);
-    let mut follower = MetadataLedger::new(left, 9, false);
-    follower.apply_committed(10, &MetadataChanges::of_topics([topic("New", 4)]));
+    assert_eq!(leader.rows_to_renew(1, 1), MetadataChangeBatch::default());
+    let left = ReplicatedMetadataTables::of(0, [topic("Mine", 4), topic("Old", 8)], []);
+    let mut follower = ReplicatedMetadataState::new(left, 9, false);
+    follower.apply_committed(10, &MetadataChangeBatch::of_topics([topic("New", 4)]));
     assert_eq!(names(follower.committed()), ["Mine", "New", "Old"]);
     follower.apply_committed(11, &due);
     assert_eq!(follower.committed(), leader.committed());
@@ -150,11 +150,11 @@ fn what_came_from_no_entry_is_said_by_the_first_leader_and_is_nothing_to_the_oth
 
 #[test]
 fn rows_whose_entry_is_old_are_said_again_but_never_against_a_newer_change() {
-    let mut ledger = MetadataLedger::new(MetadataTables::default(), 0, true);
+    let mut ledger = ReplicatedMetadataState::new(ReplicatedMetadataTables::default(), 0, true);
     for (index, name) in [(1, "A"), (2, "B"), (3, "C"), (4, "D")] {
-        ledger.apply_committed(index, &MetadataChanges::of_topics([topic(name, 4)]));
+        ledger.apply_committed(index, &MetadataChangeBatch::of_topics([topic(name, 4)]));
     }
-    ledger.propose(5, 500, MetadataChanges::of_topics([topic("B", 8)]));
+    ledger.propose(5, 500, MetadataChangeBatch::of_topics([topic("B", 8)]));
     let due = ledger.rows_to_renew(4, u64::MAX);
     let names: Vec<&str> = due.topics.iter().map(|t| t.topic_name.as_str()).collect();
     assert_eq!((names, due.whole), (vec!["A", "C"], false));
@@ -238,8 +238,8 @@ fn files_fit_as_they_were_before_or_after_a_save_and_not_when_one_is_gone() {
 /// The log of a leader that accepts this many entries.
 struct LimitedLeaderLog(u64);
 
-impl store::FrameAppendHook for LimitedLeaderLog {
-    fn stamp(&self, entry: store::EntryId, _: u32, _: u64, _: u32) -> Result<(), PutError> {
+impl store::RaftFrameAppendHook for LimitedLeaderLog {
+    fn stamp(&self, entry: store::RaftEntryId, _: u32, _: u64, _: u32) -> Result<(), PutError> {
         if entry.index <= self.0 {
             Ok(())
         } else {
@@ -270,13 +270,13 @@ fn tables_of_a_leader(dir: &Path, takes: u64) -> Arc<ReplicatedMetadata> {
 fn a_change_of_which_only_a_part_is_taken_is_in_doubt_and_one_that_is_refused_is_not_made() {
     let dir = tempfile::tempdir().unwrap();
     let tables = tables_of_a_leader(dir.path(), 2);
-    let many = MetadataChanges::of_topics((0..60).map(|n| topic(&format!("T{n}"), 4)));
+    let many = MetadataChangeBatch::of_topics((0..60).map(|n| topic(&format!("T{n}"), 4)));
     assert!(many.clone().split_by_size(tables.piece).len() > 2);
     assert_eq!(
         tables.propose(many),
-        Err(MetadataCommitError::InDoubt(CommitUnknown))
+        Err(MetadataCommitError::InDoubt(MetadataCommitUnknown))
     );
-    let one = tables.propose(MetadataChanges::of_topics([topic("U", 4)]));
+    let one = tables.propose(MetadataChangeBatch::of_topics([topic("U", 4)]));
     assert_eq!(
         one,
         Err(MetadataCommitError::NotTaken(PutError::Busy("enough")))
@@ -316,10 +316,10 @@ fn a_panic_of_one_of_the_threads_is_told() {
     );
 }
 
-fn some_changes() -> impl Strategy<Value = MetadataChanges> {
+fn some_changes() -> impl Strategy<Value = MetadataChangeBatch> {
     (0..4, 0..5_u8, 1..9).prop_map(|(what, name, number)| match what {
-        0 | 1 => MetadataChanges::of_topics([topic(&format!("t{name}"), number)]),
-        2 => MetadataChanges::of_groups([group(&format!("g{name}"), number)]),
+        0 | 1 => MetadataChangeBatch::of_topics([topic(&format!("t{name}"), number)]),
+        2 => MetadataChangeBatch::of_groups([group(&format!("g{name}"), number)]),
         _ => without(&format!("t{name}")),
     })
 }
@@ -329,9 +329,9 @@ proptest! {
     fn the_retained_log_alone_gives_the_tables(
         steps in proptest::collection::vec((some_changes(), 0..8_u64), 1..60),
     ) {
-        let mut ledger = MetadataLedger::new(MetadataTables::default(), 0, true);
-        let mut log: Vec<(u64, MetadataChanges)> = Vec::new();
-        let mut say = |ledger: &mut MetadataLedger, changes: MetadataChanges| {
+        let mut ledger = ReplicatedMetadataState::new(ReplicatedMetadataTables::default(), 0, true);
+        let mut log: Vec<(u64, MetadataChangeBatch)> = Vec::new();
+        let mut say = |ledger: &mut ReplicatedMetadataState, changes: MetadataChangeBatch| {
             let index = log.len() as u64 + 1;
             ledger.apply_committed(index, &changes);
             log.push((index, changes));
@@ -342,7 +342,7 @@ proptest! {
                 ..MetadataCheckpoint::default()
             }
             .first_retained_index();
-            let mut retained = MetadataTables::default();
+            let mut retained = ReplicatedMetadataTables::default();
             for (index, changes) in &log[keep_from as usize - 1..] {
                 retained.apply(*index, changes);
             }
@@ -360,7 +360,7 @@ proptest! {
         all in proptest::collection::vec(some_changes(), 1..40),
         from in 0..40_usize,
     ) {
-        let mut once = MetadataTables::default();
+        let mut once = ReplicatedMetadataTables::default();
         all.iter().enumerate().for_each(|(i, c)| once.apply(i as u64 + 1, c));
         let mut again = once.clone();
         let rest = all.iter().enumerate().skip(from);
@@ -370,6 +370,6 @@ proptest! {
 
     #[test]
     fn bytes_of_the_log_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = MetadataChanges::decode(&bytes);
+        let _ = MetadataChangeBatch::decode(&bytes);
     }
 }

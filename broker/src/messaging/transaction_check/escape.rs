@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
-use broker_core::transaction::HalfOffset;
+use broker_core::transaction::HalfMessageOffsets;
 use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
@@ -78,7 +78,7 @@ impl TransactionCheckService {
                     None => {
                         tracing::warn!(offset, "an open half message is gone from the log");
                         table.finish(
-                            HalfOffset {
+                            HalfMessageOffsets {
                                 own: offset,
                                 origin: offset,
                             },

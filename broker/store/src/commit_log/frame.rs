@@ -14,7 +14,7 @@
 //! than the last, terms never decrease, and a frame never crosses a file border, so each file
 //! starts with a frame.
 //!
-//! [`FrameTable`] and the files `<segment>.frames` can be rebuilt from the log. Only the file
+//! [`RaftFrameIndex`] and the files `<segment>.frames` can be rebuilt from the log. Only the file
 //! `compacted` cannot: it contains index and term of the last entry that retention deleted.
 
 use std::collections::VecDeque;
@@ -27,9 +27,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::commit_log::record::{i32_at, i64_at};
-use crate::commit_log::segment::{LogSegments, file_name};
+use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::error::{PutError, StoreError};
-use crate::fs::slot_file::SlotFile;
+use crate::fs::slot_file::DoubleBufferedFile;
 
 /// Size of a frame's header in bytes.
 pub const FRAME_HEADER: usize = 48;
@@ -133,7 +133,7 @@ pub(crate) fn begins_frame(bytes: &[u8]) -> bool {
 
 /// Index and term of an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EntryId {
+pub struct RaftEntryId {
     /// Sequence number in the Raft log.
     pub index: u64,
     /// Term of the leader that created the entry.
@@ -142,39 +142,40 @@ pub struct EntryId {
 
 /// Called under the append lock before a batch becomes a frame. The Raft leader counts the entry or
 /// rejects it.
-pub trait FrameAppendHook: Send + Sync {
+pub trait RaftFrameAppendHook: Send + Sync {
     /// The frame of `entry` will start at `position` and have `len` bytes. After `Ok`, the append
     /// cannot fail any more.
     ///
     /// # Errors
     ///
     /// An error rejects the append and is returned to its caller.
-    fn stamp(&self, entry: EntryId, kind: u32, position: u64, len: u32) -> Result<(), PutError>;
+    fn stamp(&self, entry: RaftEntryId, kind: u32, position: u64, len: u32)
+    -> Result<(), PutError>;
 }
 
 /// The position of each entry. Everything except `compacted` is a cache of the log's content.
-pub(crate) struct FrameTable {
-    log: Arc<LogSegments>,
+pub(crate) struct RaftFrameIndex {
+    log: Arc<CommitLogSegments>,
     /// Locked while the tables' files or `compacted` are written or removed, so that they match the
     /// tables at that moment. Lock it before `inner`.
-    files: Mutex<CompactedMarkFile>,
-    inner: Mutex<FrameTableInner>,
+    files: Mutex<RaftCompactionMarkFile>,
+    inner: Mutex<RaftFrameIndexInner>,
 }
 
 #[derive(Default)]
-struct FrameTableInner {
+struct RaftFrameIndexInner {
     /// The last entry that is no longer in the log.
-    compacted: EntryId,
+    compacted: RaftEntryId,
     /// Position of the entry after `compacted`.
     start: u64,
-    last: EntryId,
-    segments: VecDeque<SegmentFrames>,
+    last: RaftEntryId,
+    segments: VecDeque<SegmentRaftFrames>,
     recent: VecDeque<RaftFrame>,
 }
 
-struct SegmentFrames {
+struct SegmentRaftFrames {
     base: u64,
-    first: EntryId,
+    first: RaftEntryId,
     /// Start of each frame, relative to `base`. Always loaded for the last segment, for others only
     /// while needed.
     offsets: Option<Vec<u32>>,
@@ -185,8 +186,8 @@ struct SegmentFrames {
 
 /// Prepares the log before recovery: completes deletions that `compacted` announced before a crash,
 /// and sets the start position of an empty log.
-pub(crate) fn prepare(log: &LogSegments) -> Result<CompactedMarkFile, StoreError> {
-    let file = CompactedMarkFile::open(log.dir())?;
+pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionMarkFile, StoreError> {
+    let file = RaftCompactionMarkFile::open(log.dir())?;
     let (compacted, position) = (file.entry, file.position);
     let bases: Vec<u64> = log.all().iter().map(|s| s.base).collect();
     let mut begins = Vec::new();
@@ -219,7 +220,7 @@ pub(crate) fn prepare(log: &LogSegments) -> Result<CompactedMarkFile, StoreError
 /// Returns the end of the last entry, for a log that was scanned up to `end`. Padding after the
 /// last entry does not count unless another entry follows. The position of the next entry must
 /// depend only on the last one, or the members' logs would differ.
-pub(crate) fn unpadded_end(log: &LogSegments, end: u64) -> Result<u64, StoreError> {
+pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, StoreError> {
     if !end.is_multiple_of(log.size()) || end <= log.min() {
         return Ok(end);
     }
@@ -232,19 +233,19 @@ pub(crate) fn unpadded_end(log: &LogSegments, end: u64) -> Result<u64, StoreErro
     Ok(frame_at(log, last)?.map_or(end, |f| f.end()))
 }
 
-impl FrameTable {
+impl RaftFrameIndex {
     /// Opens the table of a log that ends at `end`, which must be the end of a frame.
     pub(crate) fn open(
-        log: Arc<LogSegments>,
-        file: CompactedMarkFile,
+        log: Arc<CommitLogSegments>,
+        file: RaftCompactionMarkFile,
         end: u64,
     ) -> Result<Self, StoreError> {
         let compacted = file.entry;
-        let mut inner = FrameTableInner {
+        let mut inner = RaftFrameIndexInner {
             compacted,
             start: log.min(),
             last: compacted,
-            ..FrameTableInner::default()
+            ..RaftFrameIndexInner::default()
         };
         let bases: Vec<u64> = log
             .all()
@@ -259,9 +260,9 @@ impl FrameTable {
                     log.dir().join(file_name(base)).display()
                 ))
             })?;
-            inner.segments.push_back(SegmentFrames {
+            inner.segments.push_back(SegmentRaftFrames {
                 base,
-                first: EntryId {
+                first: RaftEntryId {
                     index: first.index,
                     term: first.term,
                 },
@@ -297,7 +298,7 @@ impl FrameTable {
             let last = frame_at(&log, last_at)?
                 .filter(|f| f.end() == end || (f.end() < end && end == segment.base + log.size()))
                 .ok_or_else(|| StoreError::Damaged(format!("no entry ends at {end}")))?;
-            inner.last = EntryId {
+            inner.last = RaftEntryId {
                 index: last.index,
                 term: last.term,
             };
@@ -313,14 +314,14 @@ impl FrameTable {
     }
 
     /// Index and term of the last entry.
-    pub(crate) fn last(&self) -> EntryId {
+    pub(crate) fn last(&self) -> RaftEntryId {
         self.inner.lock().last
     }
 
     /// Index and term of the last entry that was deleted by retention or replaced by a snapshot,
     /// and the position of the next one. The log itself may still begin at an earlier position,
-    /// because [`FrameTable::compact`] runs before the file is deleted.
-    pub(crate) fn start(&self) -> (EntryId, u64) {
+    /// because [`RaftFrameIndex::compact`] runs before the file is deleted.
+    pub(crate) fn start(&self) -> (RaftEntryId, u64) {
         let inner = self.inner.lock();
         (inner.compacted, inner.start)
     }
@@ -329,13 +330,13 @@ impl FrameTable {
     pub(crate) fn push(&self, frame: RaftFrame) {
         let mut inner = self.inner.lock();
         debug_assert_eq!(frame.index, inner.last.index + 1);
-        let id = EntryId {
+        let id = RaftEntryId {
             index: frame.index,
             term: frame.term,
         };
         let base = frame.position - frame.position % self.log.size();
         if inner.segments.back().is_none_or(|s| s.base != base) {
-            inner.segments.push_back(SegmentFrames {
+            inner.segments.push_back(SegmentRaftFrames {
                 base,
                 first: id,
                 offsets: Some(Vec::new()),
@@ -401,7 +402,7 @@ impl FrameTable {
                         StoreError::Damaged(format!("no entry starts at {at} of the log"))
                     })?,
                 };
-                EntryId {
+                RaftEntryId {
                     index: frame.index,
                     term: frame.term,
                 }
@@ -412,12 +413,16 @@ impl FrameTable {
 
     /// Saves that the whole log is about to be replaced by one that continues after `entry`, at
     /// `position`.
-    pub(crate) fn prepare_reset(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
+    pub(crate) fn prepare_reset(
+        &self,
+        entry: RaftEntryId,
+        position: u64,
+    ) -> Result<(), StoreError> {
         self.files.lock().save(entry, position)
     }
 
     /// Empties the table. The log continues after `entry`, at `position`.
-    pub(crate) fn start_after(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
+    pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let _files = self.files.lock();
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
@@ -567,7 +572,7 @@ impl FrameTable {
         let Some(term) = self.term(next.index - 1, read)? else {
             return Ok(false);
         };
-        let entry = EntryId {
+        let entry = RaftEntryId {
             index: next.index - 1,
             term,
         };
@@ -648,7 +653,7 @@ impl FrameTable {
 
     fn loaded(
         &self,
-        inner: &mut FrameTableInner,
+        inner: &mut RaftFrameIndexInner,
         at: usize,
         end: Option<u64>,
     ) -> Result<(), StoreError> {
@@ -691,7 +696,10 @@ fn remove(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Reads the header of the frame at `position`.
-pub(crate) fn frame_at(log: &LogSegments, position: u64) -> Result<Option<RaftFrame>, StoreError> {
+pub(crate) fn frame_at(
+    log: &CommitLogSegments,
+    position: u64,
+) -> Result<Option<RaftFrame>, StoreError> {
     let mut header = [0; FRAME_HEADER];
     let n = log
         .read(position, &mut header)
@@ -702,7 +710,7 @@ pub(crate) fn frame_at(log: &LogSegments, position: u64) -> Result<Option<RaftFr
 /// Loads the table of one segment. It uses the saved file as far as the file is valid, and the log
 /// for the rest. Also returns how many entries came from the file.
 fn load(
-    log: &LogSegments,
+    log: &CommitLogSegments,
     base: u64,
     first_index: u64,
     end: Option<u64>,
@@ -763,7 +771,7 @@ pub(crate) const COMPACTED_FILE: &str = "compacted";
 /// Size of its content: index, term, position.
 const COMPACTED: usize = 24;
 
-fn encode_compacted(entry: EntryId, position: u64) -> Vec<u8> {
+fn encode_compacted(entry: RaftEntryId, position: u64) -> Vec<u8> {
     let fields = [entry.index, entry.term, position];
     fields.into_iter().flat_map(u64::to_be_bytes).collect()
 }
@@ -771,29 +779,29 @@ fn encode_compacted(entry: EntryId, position: u64) -> Vec<u8> {
 /// Writes the file for a log that no broker uses.
 pub(crate) fn write_compacted_mark(
     dir: &Path,
-    entry: EntryId,
+    entry: RaftEntryId,
     position: u64,
 ) -> Result<(), StoreError> {
     let path = dir.join(COMPACTED_FILE);
-    let saved = SlotFile::new(path.clone()).save(&encode_compacted(entry, position));
+    let saved = DoubleBufferedFile::new(path.clone()).save(&encode_compacted(entry, position));
     saved.map_err(|e| StoreError::io("write", path, e))
 }
 
 /// The file `compacted`, which says which entries were deleted. It must be written before files are
-/// deleted, so it is a [`SlotFile`], which can be written on a full disk.
-pub(crate) struct CompactedMarkFile {
+/// deleted, so it is a [`DoubleBufferedFile`], which can be written on a full disk.
+pub(crate) struct RaftCompactionMarkFile {
     path: PathBuf,
-    file: SlotFile,
+    file: DoubleBufferedFile,
     /// The last deleted entry.
-    entry: EntryId,
+    entry: RaftEntryId,
     /// Start position of the entry after it.
     position: u64,
 }
 
-impl CompactedMarkFile {
+impl RaftCompactionMarkFile {
     fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(COMPACTED_FILE);
-        let (entry, position) = match SlotFile::read(&path) {
+        let (entry, position) = match DoubleBufferedFile::read(&path) {
             Ok(Some(bytes)) => Self::decode(&bytes),
             Ok(None) => Some(Default::default()),
             Err(e) if e.kind() == io::ErrorKind::InvalidData => None,
@@ -801,7 +809,7 @@ impl CompactedMarkFile {
         }
         .ok_or_else(|| StoreError::Damaged(format!("{} is damaged", path.display())))?;
         let mut compacted = Self {
-            file: SlotFile::new(path.clone()),
+            file: DoubleBufferedFile::new(path.clone()),
             path,
             entry,
             position,
@@ -811,9 +819,9 @@ impl CompactedMarkFile {
         Ok(compacted)
     }
 
-    fn decode(bytes: &[u8]) -> Option<(EntryId, u64)> {
+    fn decode(bytes: &[u8]) -> Option<(RaftEntryId, u64)> {
         let field = |at| Some(i64_at(bytes, at)? as u64);
-        let entry = EntryId {
+        let entry = RaftEntryId {
             index: field(0)?,
             term: field(8)?,
         };
@@ -821,7 +829,7 @@ impl CompactedMarkFile {
         (bytes.len() == COMPACTED).then_some((entry, position))
     }
 
-    fn save(&mut self, entry: EntryId, position: u64) -> Result<(), StoreError> {
+    fn save(&mut self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         self.file
             .save(&encode_compacted(entry, position))
             .map_err(|e| StoreError::io("write", &self.path, e))?;

@@ -77,7 +77,7 @@ pub(crate) fn store_time_at(sys_flag: i32) -> usize {
 
 /// What is at a position of the log.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum PeekedRecord {
+pub(crate) enum PeekedCommitLogRecord {
     Record {
         size: usize,
     },
@@ -97,29 +97,29 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
 }
 
 /// Identifies what starts here by the first 8 bytes.
-pub(crate) fn peek(bytes: &[u8]) -> PeekedRecord {
+pub(crate) fn peek(bytes: &[u8]) -> PeekedCommitLogRecord {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
-        return PeekedRecord::Nothing;
+        return PeekedCommitLogRecord::Nothing;
     };
     let Ok(size) = usize::try_from(size) else {
-        return PeekedRecord::Nothing;
+        return PeekedCommitLogRecord::Nothing;
     };
     match magic {
-        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => PeekedRecord::Record { size },
-        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => PeekedRecord::Blank { size },
-        _ => PeekedRecord::Nothing,
+        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => PeekedCommitLogRecord::Record { size },
+        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => PeekedCommitLogRecord::Blank { size },
+        _ => PeekedCommitLogRecord::Nothing,
     }
 }
 
 /// The positions of a record's parts that depend on variable lengths.
-struct RecordLayout {
+struct CommitLogRecordLayout {
     store_time_at: usize,
     body: Range<usize>,
     topic: Range<usize>,
     properties_at: usize,
 }
 
-impl RecordLayout {
+impl CommitLogRecordLayout {
     /// Returns `None` if the lengths in the record do not match the length of `bytes`, which must
     /// start like a record.
     #[inline]
@@ -161,16 +161,16 @@ impl RecordLayout {
 /// [`Record::parse`] with its CRC check, but is faster.
 pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
-    peek(bytes) == PeekedRecord::Record { size: bytes.len() }
+    peek(bytes) == PeekedCommitLogRecord::Record { size: bytes.len() }
         && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
-        && RecordLayout::of(bytes).is_some_and(|layout| {
+        && CommitLogRecordLayout::of(bytes).is_some_and(|layout| {
             bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_valid(bytes)
         })
 }
 
 /// The properties of the one record that stands here.
 pub(crate) fn properties(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.get(RecordLayout::of(bytes)?.properties_at..)
+    bytes.get(CommitLogRecordLayout::of(bytes)?.properties_at..)
 }
 
 /// A record read back, borrowed from its bytes.
@@ -191,11 +191,11 @@ impl<'a> StoredRecord<'a> {
     /// Parses a record. Returns `None` if the magic or a length is wrong, or the body's CRC if
     /// `check_crc` is set. `bytes` may be longer than the record.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
-        let PeekedRecord::Record { size } = peek(bytes) else {
+        let PeekedCommitLogRecord::Record { size } = peek(bytes) else {
             return None;
         };
         let bytes = bytes.get(..size)?;
-        let layout = RecordLayout::of(bytes)?;
+        let layout = CommitLogRecordLayout::of(bytes)?;
         let topic = std::str::from_utf8(bytes.get(layout.topic.clone())?).ok()?;
         if check_crc && !layout.is_body_valid(bytes) {
             return None;
@@ -275,7 +275,7 @@ pub(crate) fn is_property(entry: &[u8], name: &str) -> bool {
 
 /// Reads the store timestamp from the start of a record.
 pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
-    let PeekedRecord::Record { .. } = peek(head) else {
+    let PeekedCommitLogRecord::Record { .. } = peek(head) else {
         return None;
     };
     i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))
@@ -303,15 +303,15 @@ pub(crate) fn index_hash(topic_prefix: i32, key: &str) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::encoder::{EncodedRecord, RecordFields};
+    use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 
     fn fields<'a>(
         topic: &'a str,
         body: &'a [u8],
         properties: &'a [u8],
         host: &str,
-    ) -> RecordFields<'a> {
-        RecordFields {
+    ) -> CommitLogRecordFields<'a> {
+        CommitLogRecordFields {
             topic,
             queue_id: 3,
             flag: 7,
@@ -327,7 +327,7 @@ mod tests {
         }
     }
 
-    fn encode(fields: &RecordFields<'_>) -> Vec<u8> {
+    fn encode(fields: &CommitLogRecordFields<'_>) -> Vec<u8> {
         let mut out = Vec::new();
         let mut encoded = EncodedRecord::new(fields);
         encoded.write(42, 4096, 1234, |piece| out.extend_from_slice(piece));

@@ -9,23 +9,23 @@
 use std::collections::VecDeque;
 
 pub(crate) use crate::sync::CHUNK;
-use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, SharedBytes};
+use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, UnsafeSharedBuffer};
 
-pub(crate) struct RingChunk {
+pub(crate) struct CommitLogRingChunk {
     base: u64,
     /// First position in this chunk. It differs from `base` if the log started or was cut inside
     /// the chunk.
     start: u64,
     /// Bytes below `published` never change. Only the thread that holds the append lock writes the
     /// others. It raises `published` with Release after copying, and readers load it with Acquire.
-    bytes: SharedBytes,
+    bytes: UnsafeSharedBuffer,
     /// Number of bytes from `base` that may be read.
     published: AtomicUsize,
 }
 
-impl RingChunk {
-    fn new(base: u64, start: u64, bytes: Option<SharedBytes>) -> Self {
-        let bytes = bytes.unwrap_or_else(|| SharedBytes::zeroed(CHUNK));
+impl CommitLogRingChunk {
+    fn new(base: u64, start: u64, bytes: Option<UnsafeSharedBuffer>) -> Self {
+        let bytes = bytes.unwrap_or_else(|| UnsafeSharedBuffer::zeroed(CHUNK));
         Self {
             base,
             start,
@@ -64,20 +64,20 @@ impl RingChunk {
     }
 }
 
-pub(crate) struct LogRing {
-    chunks: RwLock<VecDeque<Arc<RingChunk>>>,
+pub(crate) struct CommitLogTailRing {
+    chunks: RwLock<VecDeque<Arc<CommitLogRingChunk>>>,
     max_chunks: usize,
     oldest: AtomicU64,
 }
 
 /// The end of the ring, where the next bytes go. Protected by the append lock.
-pub(crate) struct RingTail {
-    chunk: Arc<RingChunk>,
+pub(crate) struct CommitLogRingWriter {
+    chunk: Arc<CommitLogRingChunk>,
     pub(crate) position: u64,
 }
 
-impl LogRing {
-    pub(crate) fn new(bytes: usize, position: u64) -> (Self, RingTail) {
+impl CommitLogTailRing {
+    pub(crate) fn new(bytes: usize, position: u64) -> (Self, CommitLogRingWriter) {
         let max_chunks = bytes.div_ceil(CHUNK).max(2);
         let ring = Self {
             chunks: RwLock::new(VecDeque::with_capacity(max_chunks)),
@@ -89,19 +89,19 @@ impl LogRing {
     }
 
     /// Empties the ring. The log continues at `position`.
-    pub(crate) fn reset(&self, position: u64) -> RingTail {
+    pub(crate) fn reset(&self, position: u64) -> CommitLogRingWriter {
         let base = position - position % CHUNK as u64;
-        let chunk = Arc::new(RingChunk::new(base, position, None));
+        let chunk = Arc::new(CommitLogRingChunk::new(base, position, None));
         let mut chunks = self.chunks.write();
         chunks.clear();
         chunks.push_back(chunk.clone());
         self.oldest.store(position, Ordering::Release);
-        RingTail { chunk, position }
+        CommitLogRingWriter { chunk, position }
     }
 
     /// Removes everything from `position` on. The log continues there. Chunks that readers hold do
     /// not change.
-    pub(crate) fn truncate(&self, position: u64) -> RingTail {
+    pub(crate) fn truncate(&self, position: u64) -> CommitLogRingWriter {
         let mut chunks = self.chunks.write();
         while chunks.back().is_some_and(|chunk| chunk.base >= position) {
             chunks.pop_back();
@@ -109,14 +109,14 @@ impl LogRing {
         match chunks.pop_back().filter(|chunk| chunk.start < position) {
             Some(last) => {
                 let chunk = if position < last.end() {
-                    let shorter = RingChunk::new(last.base, last.start, None);
+                    let shorter = CommitLogRingChunk::new(last.base, last.start, None);
                     shorter.push(last.slice(last.start, position));
                     Arc::new(shorter)
                 } else {
                     last
                 };
                 chunks.push_back(chunk.clone());
-                RingTail { chunk, position }
+                CommitLogRingWriter { chunk, position }
             }
             None => {
                 drop(chunks);
@@ -142,7 +142,7 @@ impl LogRing {
 
     /// Appends bytes. Call it only under the append lock, and only within `capacity` above the
     /// written position.
-    pub(crate) fn push(&self, tail: &mut RingTail, mut bytes: &[u8]) {
+    pub(crate) fn push(&self, tail: &mut CommitLogRingWriter, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if tail.position == tail.chunk.end() {
                 tail.chunk = self.grow(tail.position);
@@ -153,7 +153,7 @@ impl LogRing {
         }
     }
 
-    fn grow(&self, base: u64) -> Arc<RingChunk> {
+    fn grow(&self, base: u64) -> Arc<CommitLogRingChunk> {
         let mut chunks = self.chunks.write();
         let recycled = if chunks.len() >= self.max_chunks {
             chunks
@@ -163,7 +163,7 @@ impl LogRing {
         } else {
             None
         };
-        let chunk = Arc::new(RingChunk::new(base, base, recycled));
+        let chunk = Arc::new(CommitLogRingChunk::new(base, base, recycled));
         chunks.push_back(chunk.clone());
         if let Some(first) = chunks.front() {
             self.oldest.store(first.start, Ordering::Release);
@@ -171,7 +171,7 @@ impl LogRing {
         chunk
     }
 
-    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<RingChunk>> {
+    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<CommitLogRingChunk>> {
         let chunks = self.chunks.read();
         let first = chunks.front()?;
         if position < first.start {
@@ -182,8 +182,8 @@ impl LogRing {
             .cloned()
     }
 
-    pub(crate) fn cursor(&self) -> RingCursor<'_> {
-        RingCursor {
+    pub(crate) fn cursor(&self) -> CommitLogRingCursor<'_> {
+        CommitLogRingCursor {
             ring: self,
             chunk: None,
         }
@@ -191,12 +191,12 @@ impl LogRing {
 }
 
 /// Reads from the ring and keeps the last chunk for the next read.
-pub(crate) struct RingCursor<'a> {
-    ring: &'a LogRing,
-    chunk: Option<Arc<RingChunk>>,
+pub(crate) struct CommitLogRingCursor<'a> {
+    ring: &'a CommitLogTailRing,
+    chunk: Option<Arc<CommitLogRingChunk>>,
 }
 
-impl RingCursor<'_> {
+impl CommitLogRingCursor<'_> {
     /// Passes the bytes of `from..to` to `take` in pieces. Returns false if some of them are not in
     /// memory; some pieces may have been passed already.
     pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
@@ -222,7 +222,7 @@ impl RingCursor<'_> {
     }
 
     /// The chunks that contain `from..to`, for one vectored write.
-    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<RingChunk>> {
+    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<CommitLogRingChunk>> {
         let chunks = self.ring.chunks.read();
         chunks
             .iter()

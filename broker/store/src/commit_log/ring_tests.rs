@@ -1,9 +1,9 @@
 //! These tests are in their own file, because `tests/interleavings` compiles the ring with other
 //! synchronization types.
 
-use crate::commit_log::ring::{CHUNK, LogRing};
+use crate::commit_log::ring::{CHUNK, CommitLogTailRing};
 
-fn read(ring: &LogRing, from: u64, to: u64) -> Option<Vec<u8>> {
+fn read(ring: &CommitLogTailRing, from: u64, to: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     ring.cursor()
         .read(from, to, |piece| out.extend_from_slice(piece))
@@ -13,7 +13,7 @@ fn read(ring: &LogRing, from: u64, to: u64) -> Option<Vec<u8>> {
 #[test]
 fn bytes_come_back_across_chunks_until_they_are_pushed_out() {
     let start = 3 * CHUNK as u64 - 10;
-    let (ring, mut tail) = LogRing::new(2 * CHUNK, start);
+    let (ring, mut tail) = CommitLogTailRing::new(2 * CHUNK, start);
     ring.push(&mut tail, b"0123456789abcdef");
     assert_eq!(read(&ring, start, start + 16).unwrap(), b"0123456789abcdef");
     assert_eq!(read(&ring, start + 8, start + 12).unwrap(), b"89ab");
@@ -31,7 +31,7 @@ fn bytes_come_back_across_chunks_until_they_are_pushed_out() {
 #[test]
 fn what_is_cut_is_gone_and_what_stays_can_be_read_on() {
     let start = CHUNK as u64 - 8;
-    let (ring, mut tail) = LogRing::new(4 * CHUNK, start);
+    let (ring, mut tail) = CommitLogTailRing::new(4 * CHUNK, start);
     ring.push(&mut tail, b"0123456789");
     let held = ring.chunk_at(start).unwrap();
     let mut tail = ring.truncate(start + 4);

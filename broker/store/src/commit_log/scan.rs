@@ -2,8 +2,8 @@
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrame, begins_frame, frame_at};
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
-use crate::commit_log::segment::LogSegments;
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
+use crate::commit_log::segment::CommitLogSegments;
 use crate::error::StoreError;
 
 /// Read size of the scan. Longer records enlarge the buffer.
@@ -15,13 +15,13 @@ const SCAN_BUFFER: usize = 4 << 20;
 /// In a Raft log, only records in complete frames count, and the frames must have consecutive
 /// indices. `from` may be inside a frame that is known to be complete.
 pub(crate) fn scan(
-    log: &LogSegments,
+    log: &CommitLogSegments,
     from: u64,
     to: u64,
     mut visit: impl FnMut(u64, &StoredRecord<'_>, &[u8]) -> Result<(), StoreError>,
 ) -> Result<u64, StoreError> {
     let mut position = from;
-    let mut window = ScanWindow {
+    let mut window = CommitLogScanWindow {
         log,
         bytes: Vec::new(),
         base: from,
@@ -56,8 +56,8 @@ pub(crate) fn scan(
             continue;
         }
         match record::peek(head) {
-            PeekedRecord::Blank { size } if size == rest => position += rest as u64,
-            PeekedRecord::Record { size } if size <= rest => {
+            PeekedCommitLogRecord::Blank { size } if size == rest => position += rest as u64,
+            PeekedCommitLogRecord::Record { size } if size <= rest => {
                 let bytes = window.get(position, size)?;
                 let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
                 match (bytes, record.filter(|r| r.phy_offset == position)) {
@@ -83,7 +83,10 @@ pub(crate) fn scan(
 }
 
 /// There is no valid record at `position`. Finds the next one if the log is known to continue.
-fn next_after_corruption(log: &LogSegments, position: u64) -> Result<Option<u64>, StoreError> {
+fn next_after_corruption(
+    log: &CommitLogSegments,
+    position: u64,
+) -> Result<Option<u64>, StoreError> {
     let reaches = log.known_min_end();
     let mut from = position + 1;
     if from >= reaches {
@@ -97,7 +100,8 @@ fn next_after_corruption(log: &LogSegments, position: u64) -> Result<Option<u64>
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let at = from + i as u64;
-            if record::peek(head) != PeekedRecord::Nothing && is_valid_scan_start(log, at)? {
+            if record::peek(head) != PeekedCommitLogRecord::Nothing && is_valid_scan_start(log, at)?
+            {
                 tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
                 return Ok(Some(at));
             }
@@ -112,14 +116,14 @@ fn next_after_corruption(log: &LogSegments, position: u64) -> Result<Option<u64>
 }
 
 /// The part of the log that a scan has in memory.
-struct ScanWindow<'a> {
-    log: &'a LogSegments,
+struct CommitLogScanWindow<'a> {
+    log: &'a CommitLogSegments,
     bytes: Vec<u8>,
     base: u64,
     filled: usize,
 }
 
-impl ScanWindow<'_> {
+impl CommitLogScanWindow<'_> {
     /// Returns the frame at `position` if it is complete and its body has the right CRC.
     fn frame(&mut self, position: u64, rest: usize) -> Result<Option<RaftFrame>, StoreError> {
         let header = self.get(position, FRAME_HEADER)?.and_then(RaftFrame::parse);
@@ -149,7 +153,10 @@ impl ScanWindow<'_> {
 
 /// Whether a scan can start at `position`. A complete record or frame must start there, or directly
 /// after the padding that starts there.
-pub(crate) fn is_valid_scan_start(log: &LogSegments, position: u64) -> Result<bool, StoreError> {
+pub(crate) fn is_valid_scan_start(
+    log: &CommitLogSegments,
+    position: u64,
+) -> Result<bool, StoreError> {
     let io = |e| StoreError::io("read", log.dir(), e);
     let Some(segment) = log.at(position) else {
         return Ok(false);
@@ -166,10 +173,10 @@ pub(crate) fn is_valid_scan_start(log: &LogSegments, position: u64) -> Result<bo
         return Ok(frame.verify(&buffer[..n]));
     }
     match record::peek(&buffer[..n]) {
-        PeekedRecord::Blank { size } if size as u64 == rest => {
+        PeekedCommitLogRecord::Blank { size } if size as u64 == rest => {
             is_valid_scan_start(log, segment.end())
         }
-        PeekedRecord::Record { size } if size as u64 <= rest => {
+        PeekedCommitLogRecord::Record { size } if size as u64 <= rest => {
             buffer.resize(size, 0);
             let n = log.read(position, &mut buffer).map_err(io)?;
             Ok(n == size

@@ -1,9 +1,9 @@
 //! The files of the CommitLog. They all have the same length, and each is named by the 20-digit
 //! position of its first byte.
 //!
-//! If a file in the middle is missing, a placeholder replaces it: a [`LogSegment`] without a name
-//! on disk that contains one blank record. All readers of the log skip it. The missing file can be
-//! put back while the broker is stopped.
+//! If a file in the middle is missing, a placeholder replaces it: a [`CommitLogSegment`] without a
+//! name on disk that contains one blank record. All readers of the log skip it. The missing file
+//! can be put back while the broker is stopped.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -25,7 +25,7 @@ const LARGEST_PIECE: u64 = 2 << 20;
 /// If more files in a row seem to be missing, a file with a wrong name is more likely.
 const MAX_MISSING: u64 = 1024;
 
-pub(crate) struct LogSegment {
+pub(crate) struct CommitLogSegment {
     pub(crate) base: u64,
     pub(crate) size: u64,
     pub(crate) path: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct LogSegment {
     pub(crate) is_missing: bool,
 }
 
-impl LogSegment {
+impl CommitLogSegment {
     /// Deletes the file, if there is one.
     fn remove(&self) -> Result<(), StoreError> {
         match fs::remove_file(&self.path) {
@@ -91,11 +91,11 @@ pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
     })
 }
 
-pub(crate) struct LogSegments {
+pub(crate) struct CommitLogSegments {
     dir: PathBuf,
     size: u64,
     disk: Arc<dyn Disk>,
-    list: RwLock<Vec<Arc<LogSegment>>>,
+    list: RwLock<Vec<Arc<CommitLogSegment>>>,
     creating: Mutex<()>,
     min: AtomicU64,
     /// The log is known to reach this position. Invalid data below it is damage, not the end of the
@@ -105,7 +105,7 @@ pub(crate) struct LogSegments {
     read_ahead: AtomicBool,
 }
 
-impl LogSegments {
+impl CommitLogSegments {
     /// Opens existing files. They determine the file size, even if the configuration differs. A
     /// last file that is too short gets its full length.
     pub(crate) fn open(
@@ -150,7 +150,7 @@ impl LogSegments {
             }
             belongs
         });
-        let mut list: Vec<Arc<LogSegment>> = Vec::with_capacity(files.len());
+        let mut list: Vec<Arc<CommitLogSegment>> = Vec::with_capacity(files.len());
         for (i, &(base, length)) in files.iter().enumerate() {
             if length == 0 && i + 1 < files.len() {
                 // Treat an empty file in the middle as missing.
@@ -182,7 +182,7 @@ impl LogSegments {
                 file.set_len(size)
                     .map_err(|e| StoreError::io("extend", &path, e))?;
             }
-            list.push(Arc::new(LogSegment {
+            list.push(Arc::new(CommitLogSegment {
                 base,
                 size,
                 path,
@@ -217,7 +217,7 @@ impl LogSegments {
         self.min.load(Ordering::Acquire)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<LogSegment>> {
+    pub(crate) fn all(&self) -> Vec<Arc<CommitLogSegment>> {
         self.list.read().clone()
     }
 
@@ -258,7 +258,7 @@ impl LogSegments {
     }
 
     /// The missing files between others, in order.
-    pub(crate) fn missing(&self) -> Vec<Arc<LogSegment>> {
+    pub(crate) fn missing(&self) -> Vec<Arc<CommitLogSegment>> {
         let list = self.list.read();
         list.iter().filter(|s| s.is_missing).cloned().collect()
     }
@@ -272,7 +272,7 @@ impl LogSegments {
         self.list.read().last().map_or(0, |s| s.end())
     }
 
-    pub(crate) fn at(&self, position: u64) -> Option<Arc<LogSegment>> {
+    pub(crate) fn at(&self, position: u64) -> Option<Arc<CommitLogSegment>> {
         let list = self.list.read();
         let first = list.first()?;
         list.get(usize::try_from(position.checked_sub(first.base)? / self.size).ok()?)
@@ -281,7 +281,7 @@ impl LogSegments {
 
     /// Returns the segment that contains `position`. If it does not exist yet, it is created as a
     /// sparse file of full length.
-    pub(crate) fn ensure(&self, position: u64) -> Result<Arc<LogSegment>, StoreError> {
+    pub(crate) fn ensure(&self, position: u64) -> Result<Arc<CommitLogSegment>, StoreError> {
         if let Some(segment) = self.at(position) {
             return Ok(segment);
         }
@@ -307,7 +307,7 @@ impl LogSegments {
         }
     }
 
-    fn create(&self, base: u64) -> Result<LogSegment, StoreError> {
+    fn create(&self, base: u64) -> Result<CommitLogSegment, StoreError> {
         let path = self.dir.join(file_name(base));
         let file = OpenOptions::new()
             .read(true)
@@ -320,7 +320,7 @@ impl LogSegments {
         if !self.read_ahead.load(Ordering::Relaxed) {
             crate::fs::platform::set_read_ahead(&file, false);
         }
-        Ok(LogSegment {
+        Ok(CommitLogSegment {
             base,
             size: self.size,
             path,
@@ -341,7 +341,7 @@ impl LogSegments {
     }
 
     /// Syncs the directory, so that this file's name is on disk.
-    fn sync_entry(&self, segment: &LogSegment) -> io::Result<()> {
+    fn sync_entry(&self, segment: &CommitLogSegment) -> io::Result<()> {
         if segment.entry_synced.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -360,7 +360,7 @@ impl LogSegments {
     ///
     /// Modified pages are synced before, so that no data is lost. Between removing and writing,
     /// readers may see the content on disk.
-    pub(crate) fn rewrite(&self, segment: &LogSegment, from: u64, to: u64) -> io::Result<()> {
+    pub(crate) fn rewrite(&self, segment: &CommitLogSegment, from: u64, to: u64) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
         let end = to - segment.base;
         let mut at = (from - segment.base) / PAGE * PAGE;
@@ -379,7 +379,7 @@ impl LogSegments {
         Ok(())
     }
 
-    /// Calls [`LogSegments::rewrite`] and syncs, for all segments of the range.
+    /// Calls [`CommitLogSegments::rewrite`] and syncs, for all segments of the range.
     pub(crate) fn rewrite_and_sync(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
         while let Some(segment) = self.at(from).filter(|_| from < to) {
             let end = to.min(segment.end());
@@ -392,7 +392,7 @@ impl LogSegments {
     }
 
     /// Syncs the segment's data and its name.
-    pub(crate) fn sync(&self, segment: &LogSegment) -> io::Result<()> {
+    pub(crate) fn sync(&self, segment: &CommitLogSegment) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
         self.sync_entry(segment)
     }
@@ -474,7 +474,7 @@ impl LogSegments {
 }
 
 /// Creates a placeholder for a missing file: one blank record that fills it.
-fn placeholder_segment(dir: &Path, base: u64, size: u64) -> Result<LogSegment, StoreError> {
+fn placeholder_segment(dir: &Path, base: u64, size: u64) -> Result<CommitLogSegment, StoreError> {
     let path = dir.join(file_name(base));
     // Remove the name at once, so that nobody takes this file for the missing one.
     let unnamed = dir.join("missing");
@@ -491,7 +491,7 @@ fn placeholder_segment(dir: &Path, base: u64, size: u64) -> Result<LogSegment, S
             Ok(file)
         })
         .map_err(|e| StoreError::io("stand in for", &path, e))?;
-    Ok(LogSegment {
+    Ok(CommitLogSegment {
         base,
         size,
         path,
@@ -506,8 +506,8 @@ mod tests {
     use super::*;
     use crate::fs::disk::RealDisk;
 
-    fn open(dir: &Path) -> Result<LogSegments, StoreError> {
-        LogSegments::open(dir.join("commitlog"), 4096, Arc::new(RealDisk))
+    fn open(dir: &Path) -> Result<CommitLogSegments, StoreError> {
+        CommitLogSegments::open(dir.join("commitlog"), 4096, Arc::new(RealDisk))
     }
 
     #[test]
@@ -519,7 +519,8 @@ mod tests {
         }
         assert!(segments.remove_first().unwrap());
         let again =
-            LogSegments::open(dir.path().join("commitlog"), 1 << 20, Arc::new(RealDisk)).unwrap();
+            CommitLogSegments::open(dir.path().join("commitlog"), 1 << 20, Arc::new(RealDisk))
+                .unwrap();
         assert_eq!(
             (again.size(), again.min(), again.last_end()),
             (4096, 4096, 12288)

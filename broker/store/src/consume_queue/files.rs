@@ -33,7 +33,7 @@ impl OpenFileCache {
 }
 
 #[derive(Default)]
-pub(super) struct QueueFlushState {
+pub(super) struct ConsumeQueueFlushState {
     /// Any file may contain data that an earlier process wrote and did not sync.
     pub(super) everything_unsynced: bool,
     pub(super) unsynced: HashSet<(u64, u64, PathBuf)>,
@@ -141,7 +141,7 @@ impl ConsumeQueueStore {
 
     pub(super) fn write_queue(
         &self,
-        work: &mut QueueFlushState,
+        work: &mut ConsumeQueueFlushState,
         queue: &ConsumeQueue,
     ) -> io::Result<()> {
         if queue.is_deleted() {

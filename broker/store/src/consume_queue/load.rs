@@ -5,15 +5,15 @@ use super::*;
 impl ConsumeQueueStore {
     pub(super) fn load(
         &self,
-        slot: &RwLock<QueueSlot>,
+        slot: &RwLock<LazyConsumeQueue>,
         topic: &str,
         queue_id: i32,
     ) -> Result<Arc<ConsumeQueue>, StoreError> {
-        if let QueueSlot::Loaded(queue) = &*slot.read() {
+        if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
             return Ok(queue.clone());
         }
         let mut slot = slot.write();
-        if let QueueSlot::Loaded(queue) = &*slot {
+        if let LazyConsumeQueue::Loaded(queue) = &*slot {
             return Ok(queue.clone());
         }
         let queue = Arc::new(self.new_queue(topic, queue_id));
@@ -28,7 +28,7 @@ impl ConsumeQueueStore {
         if let Some(listener) = self.on_load.get() {
             listener(&queue);
         }
-        *slot = QueueSlot::Loaded(queue.clone());
+        *slot = LazyConsumeQueue::Loaded(queue.clone());
         Ok(queue)
     }
 
@@ -288,7 +288,7 @@ impl ConsumeQueueStore {
         let mut ends = HashMap::new();
         for queues in self.topics.read().values() {
             for slot in queues.values() {
-                if let QueueSlot::Loaded(queue) = &*slot.read() {
+                if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                     ends.insert(queue.id, queue.max_offset());
                 }
             }
@@ -303,7 +303,7 @@ impl ConsumeQueueStore {
         let mut reached = self.expected.lock().clone();
         for (topic, queues) in self.topics.read().iter() {
             for (queue_id, slot) in queues {
-                if let QueueSlot::Loaded(queue) = &*slot.read() {
+                if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                     // Use `written` and not `max`, because units that arrived since then are not
                     // synced.
                     let inner = queue.inner.lock();
@@ -343,7 +343,7 @@ impl ConsumeQueueStore {
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()
             && record::peek(&head)
-                == (PeekedRecord::Record {
+                == (PeekedCommitLogRecord::Record {
                     size: unit.size as usize,
                 })
             && record::i32_at(&head, 12) == Some(queue.queue_id)

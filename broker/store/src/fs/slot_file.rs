@@ -45,12 +45,12 @@ const SLOT: usize = 4096;
 /// A file that can be changed even if the disk is full. It has two slots, which are overwritten in
 /// turn; the one with the higher number is valid. After a crash during a write, the other slot is
 /// still valid.
-pub struct SlotFile {
+pub struct DoubleBufferedFile {
     path: PathBuf,
-    open: Option<OpenSlotFile>,
+    open: Option<OpenDoubleBufferedFile>,
 }
 
-struct OpenSlotFile {
+struct OpenDoubleBufferedFile {
     file: File,
     /// Size of one slot in bytes.
     len: usize,
@@ -97,7 +97,7 @@ fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
         .max_by_key(|(_, number, _)| *number)
 }
 
-impl SlotFile {
+impl DoubleBufferedFile {
     /// Does not create or read the file.
     pub fn new(path: PathBuf) -> Self {
         Self { path, open: None }
@@ -123,7 +123,7 @@ impl SlotFile {
 
     /// Opens the file and reads it from disk instead of the page cache. The page cache can contain
     /// a save that never reached the disk.
-    fn open(path: &Path) -> io::Result<Option<OpenSlotFile>> {
+    fn open(path: &Path) -> io::Result<Option<OpenDoubleBufferedFile>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -132,12 +132,14 @@ impl SlotFile {
         file.sync_data()?;
         crate::fs::platform::drop_page_cache(&file, 0, file.metadata()?.len());
         let bytes = fs::read(path)?;
-        Ok(newest(&bytes).map(|(newest, number, _)| OpenSlotFile {
-            file,
-            len: bytes.len() / 2,
-            newest,
-            number,
-        }))
+        Ok(
+            newest(&bytes).map(|(newest, number, _)| OpenDoubleBufferedFile {
+                file,
+                len: bytes.len() / 2,
+                newest,
+                number,
+            }),
+        )
     }
 
     /// Replaces the content. It is durable when the function returns. After an error, the next
@@ -166,7 +168,7 @@ impl SlotFile {
         match replaced {
             Err(e) if e.kind() == io::ErrorKind::StorageFull && self.open.is_none() => {
                 self.open = Self::open(&self.path)?;
-                let fits = |slots: &OpenSlotFile| HEAD + content.len() <= slots.len;
+                let fits = |slots: &OpenDoubleBufferedFile| HEAD + content.len() <= slots.len;
                 if self.open.as_ref().is_some_and(fits) {
                     self.save_in_place(content)
                 } else {
@@ -203,30 +205,30 @@ mod tests {
     fn each_content_is_read_back_and_the_file_grows_only_when_it_must() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        assert_eq!(SlotFile::read(&path).unwrap(), None);
-        let mut file = SlotFile::new(path.clone());
+        assert_eq!(DoubleBufferedFile::read(&path).unwrap(), None);
+        let mut file = DoubleBufferedFile::new(path.clone());
         let length = || fs::metadata(&path).unwrap().len();
         for round in 0..10u8 {
             file.save(&vec![round; 100 + usize::from(round)]).unwrap();
-            let read = SlotFile::read(&path).unwrap().unwrap();
+            let read = DoubleBufferedFile::read(&path).unwrap().unwrap();
             assert_eq!(read, vec![round; 100 + usize::from(round)]);
             assert_eq!(length(), 2 * SLOT as u64);
             if round % 3 == 0 {
-                file = SlotFile::new(path.clone());
+                file = DoubleBufferedFile::new(path.clone());
             }
         }
         file.save(&[7; SLOT]).unwrap();
-        assert_eq!(SlotFile::read(&path).unwrap().unwrap(), [7; SLOT]);
+        assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), [7; SLOT]);
         assert_eq!(length(), 4 * SLOT as u64);
         file.save(b"").unwrap();
-        assert_eq!(SlotFile::read(&path).unwrap().unwrap(), b"");
+        assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"");
     }
 
     #[test]
     fn a_crash_anywhere_in_a_save_leaves_the_content_before_it_or_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let mut file = SlotFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(path.clone());
         file.save(b"first").unwrap();
         file.save(b"second").unwrap();
         let before = fs::read(&path).unwrap();
@@ -238,13 +240,13 @@ mod tests {
             // The first part of the new content, followed by the rest of the old one.
             let torn = [&after[..cut], &before[cut..]].concat();
             fs::write(&path, torn).unwrap();
-            match SlotFile::read(&path).unwrap().unwrap().as_slice() {
+            match DoubleBufferedFile::read(&path).unwrap().unwrap().as_slice() {
                 b"second" => old += 1,
                 b"third" => new += 1,
                 other => panic!("{other:?}"),
             }
-            SlotFile::new(path.clone()).save(b"next").unwrap();
-            assert_eq!(SlotFile::read(&path).unwrap().unwrap(), b"next");
+            DoubleBufferedFile::new(path.clone()).save(b"next").unwrap();
+            assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"next");
         }
         assert!(old > 5 && new == 1);
     }
@@ -255,7 +257,7 @@ mod tests {
     fn the_first_save_of_a_life_overwrites_neither_slot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let mut file = SlotFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(path.clone());
         file.save(b"first").unwrap();
         file.save(b"second").unwrap();
         let before = File::open(&path).unwrap();
@@ -266,10 +268,10 @@ mod tests {
             bytes
         };
         let kept = read();
-        let mut file = SlotFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(path.clone());
         file.save(b"third").unwrap();
         assert_eq!(read(), kept);
-        assert_eq!(SlotFile::read(&path).unwrap().unwrap(), b"third");
+        assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"third");
         // Later saves change the file in place.
         let now = File::open(&path).unwrap();
         file.save(b"fourth").unwrap();
@@ -289,11 +291,11 @@ mod tests {
             &encode(1, b"torn")[..HEAD + 3],
         ] {
             fs::write(&path, bytes).unwrap();
-            let error = SlotFile::read(&path).unwrap_err();
+            let error = DoubleBufferedFile::read(&path).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         }
-        SlotFile::new(path.clone()).save(b"new").unwrap();
-        assert_eq!(SlotFile::read(&path).unwrap().unwrap(), b"new");
+        DoubleBufferedFile::new(path.clone()).save(b"new").unwrap();
+        assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"new");
     }
 
     proptest::proptest! {

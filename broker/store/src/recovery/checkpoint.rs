@@ -85,7 +85,7 @@ pub(crate) struct RecoveryOffsets {
 }
 
 /// Result of [`RecoveryOffsets::read`].
-pub(crate) enum OffsetsReadResult {
+pub(crate) enum RecoveryOffsetsReadResult {
     Valid(RecoveryOffsets),
     Nothing,
     /// Another broker has used the store since.
@@ -121,7 +121,7 @@ impl RecoveryOffsets {
     }
 
     /// Reads the files of a store that a broker may be using, and changes nothing.
-    pub(crate) fn read(root: &Path) -> Result<OffsetsReadResult, StoreError> {
+    pub(crate) fn read(root: &Path) -> Result<RecoveryOffsetsReadResult, StoreError> {
         let read = |name: &str| match fs::read(root.join(name)) {
             Ok(bytes) => Ok(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -131,9 +131,11 @@ impl RecoveryOffsets {
         let checkpoint = checkpoint.first_chunk().map(StoreCheckpoint::decode);
         let offsets = offsets.first_chunk().and_then(Self::decode);
         Ok(match offsets {
-            None => OffsetsReadResult::Nothing,
-            Some(own) if Some(own.checkpoint) == checkpoint => OffsetsReadResult::Valid(own),
-            Some(_) => OffsetsReadResult::Outdated,
+            None => RecoveryOffsetsReadResult::Nothing,
+            Some(own) if Some(own.checkpoint) == checkpoint => {
+                RecoveryOffsetsReadResult::Valid(own)
+            }
+            Some(_) => RecoveryOffsetsReadResult::Outdated,
         })
     }
 
@@ -183,12 +185,12 @@ fn is_known_and_equal(noted: &[u8; 16], here: &[u8; 16]) -> bool {
     *here != [0; 16] && noted == here
 }
 
-pub(crate) struct CheckpointFiles {
+pub(crate) struct StoreCheckpointFiles {
     checkpoint: File,
     offsets: File,
 }
 
-impl CheckpointFiles {
+impl StoreCheckpointFiles {
     /// Opens or creates both files. The offsets are `None` if they do not belong to the checkpoint.
     pub(crate) fn open(
         root: &Path,
@@ -261,7 +263,7 @@ mod tests {
     #[test]
     fn offsets_hold_only_beside_their_own_checkpoint_and_whole() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, checkpoint, none) = CheckpointFiles::open(dir.path()).unwrap();
+        let (files, checkpoint, none) = StoreCheckpointFiles::open(dir.path()).unwrap();
         assert_eq!((checkpoint, none), (StoreCheckpoint::default(), None));
         let checkpoint = StoreCheckpoint {
             physic_msg_timestamp: 9_000,
@@ -278,14 +280,14 @@ mod tests {
             index_last_phy: 3,
         };
         files.write(&offsets).unwrap();
-        let (files, read, own) = CheckpointFiles::open(dir.path()).unwrap();
+        let (files, read, own) = StoreCheckpointFiles::open(dir.path()).unwrap();
         assert_eq!((read.safe_timestamp(), own), (5_000, Some(offsets)));
         assert_eq!(
             fs::metadata(dir.path().join("checkpoint")).unwrap().len(),
             CHECKPOINT_LEN
         );
         files.offsets.write_all_at(&[0xff], 60).unwrap();
-        assert_eq!(CheckpointFiles::open(dir.path()).unwrap().2, None);
+        assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
         files
             .write(&RecoveryOffsets {
                 checkpoint,
@@ -293,6 +295,6 @@ mod tests {
             })
             .unwrap();
         files.checkpoint.write_all_at(&[1], 30).unwrap();
-        assert_eq!(CheckpointFiles::open(dir.path()).unwrap().2, None);
+        assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
     }
 }

@@ -4,7 +4,7 @@
 //! If writing a page to disk fails, Linux marks the page as clean. Its data can still be read, and
 //! a later fdatasync succeeds without writing it; a power cut then loses it. So after a process
 //! died, a successful sync says nothing about data behind the last sync that the dead process
-//! completed. That data is written again first ([`LogSegments::rewrite`]).
+//! completed. That data is written again first ([`CommitLogSegments::rewrite`]).
 //!
 //! For queues and index this effort is not needed: after a failure their pages are removed from the
 //! page cache, and missing content is rebuilt from the log.
@@ -16,7 +16,7 @@
 //! The file is never synced, because it is only valid together with the page cache that it
 //! describes.
 //!
-//! [`LogSegments::rewrite`]: crate::commit_log::segment::Segments::rewrite
+//! [`CommitLogSegments::rewrite`]: crate::commit_log::segment::Segments::rewrite
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -4,7 +4,7 @@ use crate::recovery::checkpoint::RecoveryOffsets;
 
 /// What is known before the log is read.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecoveryInputs {
+pub(super) struct StoreRecoveryInputs {
     /// Start of the log.
     pub(super) min: u64,
     /// End of the last log file that has content.
@@ -23,7 +23,7 @@ pub(super) struct RecoveryInputs {
 
 /// Where to start reading for the queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RecoveryStart {
+pub(super) enum QueueRecoveryStartPoint {
     At(u64),
     /// At the newest record that a queue names.
     NewestInQueues,
@@ -31,7 +31,7 @@ pub(super) enum RecoveryStart {
     ByCheckpoint,
 }
 
-impl RecoveryInputs {
+impl StoreRecoveryInputs {
     /// Our own offsets, if nothing that they name can be missing.
     pub(super) fn complete_offsets(&self) -> Option<&RecoveryOffsets> {
         self.own.as_ref().filter(|_| self.own_is_whole)
@@ -44,17 +44,17 @@ impl RecoveryInputs {
             .is_some_and(|own| self.queues < own.queues)
     }
 
-    pub(super) fn for_queues(&self) -> RecoveryStart {
+    pub(super) fn for_queues(&self) -> QueueRecoveryStartPoint {
         match (&self.own, self.complete_offsets()) {
             _ if self.lacks_queues() || (self.own.is_none() && self.queues == 0) => {
-                RecoveryStart::At(self.min)
+                QueueRecoveryStartPoint::At(self.min)
             }
-            (_, Some(own)) => RecoveryStart::At(own.dispatched),
-            (Some(own), None) => RecoveryStart::At(own.synced),
+            (_, Some(own)) => QueueRecoveryStartPoint::At(own.dispatched),
+            (Some(own), None) => QueueRecoveryStartPoint::At(own.synced),
             (None, None) => match self.lost_behind {
-                Some(synced) => RecoveryStart::At(synced),
-                None if self.clean => RecoveryStart::NewestInQueues,
-                None => RecoveryStart::ByCheckpoint,
+                Some(synced) => QueueRecoveryStartPoint::At(synced),
+                None if self.clean => QueueRecoveryStartPoint::NewestInQueues,
+                None => QueueRecoveryStartPoint::ByCheckpoint,
             },
         }
     }
@@ -91,8 +91,8 @@ mod tests {
     use super::*;
 
     /// A log of 100 to 1000 whose queues were synced up to 700 and written up to 900.
-    fn known() -> RecoveryInputs {
-        RecoveryInputs {
+    fn known() -> StoreRecoveryInputs {
+        StoreRecoveryInputs {
             min: 100,
             last_end: 1000,
             own: Some(RecoveryOffsets {
@@ -104,12 +104,12 @@ mod tests {
             }),
             own_is_whole: true,
             queues: 4,
-            ..RecoveryInputs::default()
+            ..StoreRecoveryInputs::default()
         }
     }
 
-    fn without_own() -> RecoveryInputs {
-        RecoveryInputs {
+    fn without_own() -> StoreRecoveryInputs {
+        StoreRecoveryInputs {
             own: None,
             ..known()
         }
@@ -118,51 +118,55 @@ mod tests {
     #[test]
     fn queues_are_read_on_from_what_is_certain() {
         for (case, known, start) in [
-            ("killed or stopped", known(), RecoveryStart::At(900)),
+            (
+                "killed or stopped",
+                known(),
+                QueueRecoveryStartPoint::At(900),
+            ),
             (
                 "power cut",
-                RecoveryInputs {
+                StoreRecoveryInputs {
                     own_is_whole: false,
                     ..known()
                 },
-                RecoveryStart::At(700),
+                QueueRecoveryStartPoint::At(700),
             ),
             (
                 "a queue is missing",
-                RecoveryInputs {
+                StoreRecoveryInputs {
                     queues: 3,
                     ..known()
                 },
-                RecoveryStart::At(100),
+                QueueRecoveryStartPoint::At(100),
             ),
             (
                 "no queue, nothing known",
-                RecoveryInputs {
+                StoreRecoveryInputs {
                     queues: 0,
                     ..without_own()
                 },
-                RecoveryStart::At(100),
+                QueueRecoveryStartPoint::At(100),
             ),
             (
                 "the newest records are lost",
-                RecoveryInputs {
+                StoreRecoveryInputs {
                     lost_behind: Some(700),
                     ..without_own()
                 },
-                RecoveryStart::At(700),
+                QueueRecoveryStartPoint::At(700),
             ),
             (
                 "Apache's broker stopped",
-                RecoveryInputs {
+                StoreRecoveryInputs {
                     clean: true,
                     ..without_own()
                 },
-                RecoveryStart::NewestInQueues,
+                QueueRecoveryStartPoint::NewestInQueues,
             ),
             (
                 "Apache's broker was killed",
                 without_own(),
-                RecoveryStart::ByCheckpoint,
+                QueueRecoveryStartPoint::ByCheckpoint,
             ),
         ] {
             assert_eq!(known.for_queues(), start, "{case}");
@@ -174,12 +178,12 @@ mod tests {
         let no_keys = |own_is_whole| {
             let mut known = known();
             known.own.as_mut().unwrap().index_last_phy = u64::MAX;
-            RecoveryInputs {
+            StoreRecoveryInputs {
                 own_is_whole,
                 ..known
             }
         };
-        let after_power_cut = RecoveryInputs {
+        let after_power_cut = StoreRecoveryInputs {
             own_is_whole: false,
             ..known()
         };

@@ -19,7 +19,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, PutError> {
-        self.append_with(AppendPriority::Producer, messages)
+        self.append_with(DiskReservePriority::Producer, messages)
     }
 
     /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the
@@ -30,7 +30,7 @@ impl MessageStore {
     /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append_with(
         &self,
-        priority: AppendPriority,
+        priority: DiskReservePriority,
         messages: &[PutMessage<'_>],
     ) -> Result<AppendResult, PutError> {
         let mut encoded = SmallVec::<[_; 1]>::new();
@@ -87,7 +87,7 @@ impl MessageStore {
                     limit: body_limit,
                 });
             }
-            let fields = RecordFields {
+            let fields = CommitLogRecordFields {
                 topic,
                 queue_id: message.queue.queue_id(),
                 flag: message.flag,
@@ -313,7 +313,7 @@ impl MessageStore {
 
     /// If `size` bytes and a blank record do not fit into the segment, fills the segment and
     /// continues in the next one.
-    pub(super) fn roll(&self, state: &mut AppendState, size: u64) {
+    pub(super) fn roll(&self, state: &mut CommitLogAppendState, size: u64) {
         let rest = state.segment_end - state.tail.position;
         if size + END_FILE_MIN_BLANK <= rest {
             return;
@@ -335,7 +335,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        self.check_writable(AppendPriority::Essential, || bytes.len())?;
+        self.check_writable(DiskReservePriority::Essential, || bytes.len())?;
         let mut state = self.append.lock();
         let end = state.tail.position;
         if position != end {
@@ -361,7 +361,7 @@ impl MessageStore {
 
 /// Gives the last record its offsets in its light queues.
 #[cold]
-fn assign_lmq_offsets(state: &mut AppendState, light: &LmqDispatch) {
+fn assign_lmq_offsets(state: &mut CommitLogAppendState, light: &LmqDispatch) {
     let Some(own) = state.pending.last().cloned() else {
         return;
     };

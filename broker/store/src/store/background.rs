@@ -75,7 +75,7 @@ impl MessageStore {
     }
 
     pub(super) fn dispatch_round(&self) {
-        let frames = self.frames.as_ref().map_or(Ok(()), FrameTable::save);
+        let frames = self.frames.as_ref().map_or(Ok(()), RaftFrameIndex::save);
         // The tables are only a cache, and a full disk is reported elsewhere.
         if let Err(error) = frames
             && !error.is_disk_full()
@@ -138,7 +138,7 @@ impl MessageStore {
         let mut reached = None;
         if let Some(ends) = ends {
             let index_files = self.index.as_ref().map(IndexService::names);
-            reached = Some(queue_table::QueueTableSnapshot {
+            reached = Some(queue_table::ConsumeQueueTableSnapshot {
                 queues: self.queues.durable_ranges(&ends),
                 index_files: index_files.unwrap_or_default(),
             });
@@ -241,7 +241,7 @@ impl MessageStore {
     /// Fills `from..to` with zeros, but stops if the writer has reached this range.
     pub(super) fn zero_ahead(
         &self,
-        segment: &crate::commit_log::segment::LogSegment,
+        segment: &crate::commit_log::segment::CommitLogSegment,
         from: u64,
         to: u64,
     ) -> bool {

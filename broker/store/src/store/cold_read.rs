@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::commit_log::segment::LogSegments;
+use crate::commit_log::segment::CommitLogSegments;
 use crate::consume_queue::CqUnit;
 
 /// Number of concurrent reads from disk. More would slow down the writer.
@@ -18,7 +18,7 @@ const MAX_GAP: u64 = 4 << 10;
 
 /// Limits the number of concurrent reads from disk, and keeps a buffer for each.
 pub(crate) struct ColdReaderPool {
-    free: Mutex<Vec<CoalescedRead>>,
+    free: Mutex<Vec<CoalescedCommitLogRead>>,
     returned: Condvar,
 }
 
@@ -27,7 +27,7 @@ impl Default for ColdReaderPool {
         Self {
             free: Mutex::new(
                 (0..COLD_READERS)
-                    .map(|_| CoalescedRead::default())
+                    .map(|_| CoalescedCommitLogRead::default())
                     .collect(),
             ),
             returned: Condvar::new(),
@@ -51,19 +51,19 @@ impl ColdReaderPool {
 /// One of the [`ColdReaderPool`]. It becomes free again when it is dropped.
 pub(crate) struct ColdReader<'a> {
     readers: &'a ColdReaderPool,
-    run: CoalescedRead,
+    run: CoalescedCommitLogRead,
 }
 
 impl Deref for ColdReader<'_> {
-    type Target = CoalescedRead;
+    type Target = CoalescedCommitLogRead;
 
-    fn deref(&self) -> &CoalescedRead {
+    fn deref(&self) -> &CoalescedCommitLogRead {
         &self.run
     }
 }
 
 impl DerefMut for ColdReader<'_> {
-    fn deref_mut(&mut self) -> &mut CoalescedRead {
+    fn deref_mut(&mut self) -> &mut CoalescedCommitLogRead {
         &mut self.run
     }
 }
@@ -82,19 +82,19 @@ impl Drop for ColdReader<'_> {
 
 /// A part of the log that was read with one call.
 #[derive(Default)]
-pub(crate) struct CoalescedRead {
+pub(crate) struct CoalescedCommitLogRead {
     bytes: Vec<u8>,
     position: u64,
     /// Number of valid bytes in the buffer.
     held: usize,
 }
 
-impl CoalescedRead {
+impl CoalescedCommitLogRead {
     /// Returns the bytes where the record of a unit should be; `None` if they cannot be read. If
     /// the file must be read, everything up to `reach` is read too.
     pub(crate) fn record(
         &mut self,
-        log: &LogSegments,
+        log: &CommitLogSegments,
         unit: CqUnit,
         reach: impl FnOnce() -> u64,
     ) -> Option<&[u8]> {
@@ -119,7 +119,7 @@ impl CoalescedRead {
         position >= self.position && position + size as u64 <= self.position + self.held as u64
     }
 
-    fn read(&mut self, log: &LogSegments, position: u64, len: usize) {
+    fn read(&mut self, log: &CommitLogSegments, position: u64, len: usize) {
         if self.bytes.len() < len {
             self.bytes.resize(len, 0);
         }

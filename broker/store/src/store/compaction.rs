@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use crate::commit_log::record::StoredRecord;
 use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{NotWritableReason, PutError, StoreError};
-use crate::put::{AppendPriority, AppendResult, PutMessage};
+use crate::put::{AppendResult, DiskReservePriority, PutMessage};
 use crate::store::MessageStore;
 
 /// Most keys that are remembered at once, in about 9 MB: as many as a hash table of 2^18 entries
@@ -27,12 +27,12 @@ const UNITS: usize = 1_024;
 const READ_BYTES: usize = 1 << 20;
 
 /// Hash of a key. With 128 bits and random seeds, no two keys have the same.
-type KeyHash = [u64; 2];
+type CompactionKeyHash = [u64; 2];
 
 /// The newest record of a key within the part of a queue that was looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NewestRecord {
-    key: KeyHash,
+pub struct NewestRecordOfKey {
+    key: CompactionKeyHash,
     /// Byte position of the record in the commit log.
     pub phy_offset: u64,
     /// Length of the whole record in bytes.
@@ -40,7 +40,7 @@ pub struct NewestRecord {
 }
 
 #[derive(Clone, Copy)]
-struct RecordLocation {
+struct CompactionRecordLocation {
     phy_offset: u64,
     size: u32,
     /// A newer record was appended. It may not be visible yet.
@@ -51,16 +51,16 @@ struct RecordLocation {
 #[derive(Default)]
 struct CompactionOffsetMap {
     hashers: [RandomState; 2],
-    places: HashMap<KeyHash, RecordLocation>,
+    places: HashMap<CompactionKeyHash, CompactionRecordLocation>,
 }
 
 impl CompactionOffsetMap {
-    fn hash(&self, key: &str) -> KeyHash {
+    fn hash(&self, key: &str) -> CompactionKeyHash {
         [self.hashers[0].hash_one(key), self.hashers[1].hash_one(key)]
     }
 
     /// Adds the next record of the queue. Returns false if there is no space for its key.
-    fn add(&mut self, key: &str, place: RecordLocation, limit: usize) -> bool {
+    fn add(&mut self, key: &str, place: CompactionRecordLocation, limit: usize) -> bool {
         let hash = self.hash(key);
         if self.places.len() >= limit && !self.places.contains_key(&hash) {
             return false;
@@ -82,12 +82,12 @@ impl CompactionOffsetMap {
     }
 
     /// The records without a newer one, in the order of the log.
-    fn to_copy(&self) -> Vec<NewestRecord> {
-        let mut all: Vec<NewestRecord> = self
+    fn to_copy(&self) -> Vec<NewestRecordOfKey> {
+        let mut all: Vec<NewestRecordOfKey> = self
             .places
             .iter()
             .filter(|(_, place)| !place.is_replaced)
-            .map(|(&key, place)| NewestRecord {
+            .map(|(&key, place)| NewestRecordOfKey {
                 key,
                 phy_offset: place.phy_offset,
                 size: place.size,
@@ -99,7 +99,7 @@ impl CompactionOffsetMap {
 }
 
 /// The queue whose appends are watched, with the keys that matter.
-pub(crate) struct WatchedQueue {
+pub(crate) struct CompactionWatchedQueue {
     queue: Arc<ConsumeQueue>,
     newest: CompactionOffsetMap,
 }
@@ -155,7 +155,7 @@ impl MessageStore {
                 newest.remove(key);
                 return true;
             }
-            let place = RecordLocation {
+            let place = CompactionRecordLocation {
                 phy_offset: unit.phy_offset.unsigned_abs(),
                 size: unit.size.unsigned_abs(),
                 is_replaced: false,
@@ -167,7 +167,7 @@ impl MessageStore {
             has_space
         })?;
         let _order = self.append.lock();
-        *self.watched.lock() = Some(WatchedQueue {
+        *self.watched.lock() = Some(CompactionWatchedQueue {
             queue: Arc::clone(queue),
             newest,
         });
@@ -255,10 +255,10 @@ impl MessageStore {
     /// As [`MessageStore::append`]; also [`PutError::Busy`] if a copy is outdated.
     pub fn append_copies(
         &self,
-        copies: &[(NewestRecord, PutMessage<'_>)],
+        copies: &[(NewestRecordOfKey, PutMessage<'_>)],
     ) -> Result<AppendResult, PutError> {
         let messages: Vec<PutMessage<'_>> = copies.iter().map(|(_, message)| *message).collect();
-        self.check_writable(AppendPriority::Essential, || {
+        self.check_writable(DiskReservePriority::Essential, || {
             copies.iter().map(|(record, _)| record.size as usize).sum()
         })?;
         let mut encoded = SmallVec::new();
@@ -273,7 +273,7 @@ impl MessageStore {
         })
     }
 
-    fn is_newest(&self, record: &NewestRecord) -> bool {
+    fn is_newest(&self, record: &NewestRecordOfKey) -> bool {
         let watched = self.watched.lock();
         let place = watched
             .as_ref()
@@ -333,17 +333,17 @@ impl CompactionScan<'_> {
     }
 
     /// The records that must be copied: no newer one was appended for their keys.
-    pub fn to_copy(&self) -> Vec<NewestRecord> {
+    pub fn to_copy(&self) -> Vec<NewestRecordOfKey> {
         self.change(|newest| newest.to_copy())
     }
 
     /// Whether no newer record was appended for its key.
-    pub fn is_newest(&self, record: &NewestRecord) -> bool {
+    pub fn is_newest(&self, record: &NewestRecordOfKey) -> bool {
         self.store.is_newest(record)
     }
 
     /// Forgets a record that cannot be read any more.
-    pub fn discard(&self, record: &NewestRecord) {
+    pub fn discard(&self, record: &NewestRecordOfKey) {
         self.change(|newest| newest.places.remove(&record.key));
     }
 

@@ -9,7 +9,7 @@ use crate::store::MessageStore;
 
 /// The values are independent of each other, so each is a plain atomic that readers only load.
 #[derive(Debug, Default)]
-pub(crate) struct DynamicConfig {
+pub(crate) struct DynamicStoreConfig {
     file_reserved_hours: AtomicU64,
     /// One bit for each hour of the day.
     delete_when: AtomicU32,
@@ -24,7 +24,7 @@ pub(crate) struct DynamicConfig {
     access_message_in_memory_max_ratio: AtomicU8,
 }
 
-impl DynamicConfig {
+impl DynamicStoreConfig {
     pub(crate) fn new(config: &StoreConfig) -> Self {
         let live = Self::default();
         live.update(config);

@@ -26,7 +26,7 @@ pub(crate) struct EncodedRecord<'a> {
     pub(crate) indexed: bool,
 }
 
-pub(crate) struct RecordFields<'a> {
+pub(crate) struct CommitLogRecordFields<'a> {
     pub(crate) topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) flag: i32,
@@ -63,7 +63,7 @@ impl RecordHeaderBuffer {
 impl<'a> EncodedRecord<'a> {
     /// The caller must have checked the lengths of topic and properties, and that the record's size
     /// fits in an i32.
-    pub(crate) fn new(fields: &RecordFields<'a>) -> Self {
+    pub(crate) fn new(fields: &CommitLogRecordFields<'a>) -> Self {
         // Set these two bits from the addresses. Their values in `sys_flag` come from a client or
         // another record and can be wrong.
         let mut sys_flag = fields.sys_flag & !(BORN_HOST_V6 | STORE_HOST_V6);

@@ -9,8 +9,8 @@ use bytes::BytesMut;
 use crate::commit_log::record;
 use crate::consume_queue::{CqUnit, UNIT};
 use crate::put::MessageArrival;
-use crate::store::cold_read::CoalescedRead;
-use crate::store::dynamic_config::DynamicConfig;
+use crate::store::cold_read::CoalescedCommitLogRead;
+use crate::store::dynamic_config::DynamicStoreConfig;
 use crate::store::{MessageStore, cold_read};
 
 /// Results of upstream's `GetMessageStatus`.
@@ -214,7 +214,7 @@ impl MessageStore {
         &self,
         request: &GetMessageRequest<'_>,
         out: &mut BytesMut,
-        mut cold: Option<&mut CoalescedRead>,
+        mut cold: Option<&mut CoalescedCommitLogRead>,
         units: &mut Vec<CqUnit>,
     ) -> GetMessageOutcome {
         use GetMessageStatus::*;
@@ -261,7 +261,7 @@ impl MessageStore {
 
         let log_end = self.confirm_offset();
         let in_memory = (self.memory_bytes as f64 * self.live.in_memory_ratio() / 100.0) as u64;
-        let limits = TransferLimits::new(&self.live, request);
+        let limits = GetMessageTransferLimits::new(&self.live, request);
         let by_properties = matches!(request.filter, MessageFilter::Properties(_));
         let is_quick = by_properties && cold.is_none();
         let (max_filter_messages, max_filter_bytes) = if is_quick {
@@ -426,15 +426,15 @@ impl MessageStore {
     }
 }
 
-struct TransferLimits {
+struct GetMessageTransferLimits {
     count: u32,
     bytes: usize,
     memory: (usize, u32),
     disk: (usize, u32),
 }
 
-impl TransferLimits {
-    fn new(live: &DynamicConfig, request: &GetMessageRequest<'_>) -> Self {
+impl GetMessageTransferLimits {
+    fn new(live: &DynamicStoreConfig, request: &GetMessageRequest<'_>) -> Self {
         Self {
             count: request.max_count,
             bytes: request.max_bytes,

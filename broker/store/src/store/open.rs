@@ -9,31 +9,31 @@ use super::{
 };
 use crate::clock::Clock;
 use crate::commit_log::frame;
-use crate::commit_log::frame::FrameTable;
+use crate::commit_log::frame::RaftFrameIndex;
 use crate::commit_log::record::END_FILE_MIN_BLANK;
-use crate::commit_log::segment::LogSegments;
+use crate::commit_log::segment::CommitLogSegments;
 use crate::config::StoreConfig;
 use crate::consume_queue::ConsumeQueueStore;
 use crate::error::StoreError;
 use crate::fs::disk::Disk;
 use crate::index::{IndexService, IndexShutdownKind, index_dir};
 use crate::recovery::checkpoint::{
-    CheckpointFiles, RecoveryOffsets, StoreCheckpoint, boot_id, is_same_boot,
+    RecoveryOffsets, StoreCheckpoint, StoreCheckpointFiles, boot_id, is_same_boot,
 };
 use crate::recovery::flush_mark::{self, FlushMarkFile, FlushMarkState};
-use crate::recovery::{self, RecoveryResult, format_check};
+use crate::recovery::{self, StoreRecoveryResult, format_check};
 
 /// The files of a store after recovery, before any thread uses them.
 pub(super) struct RecoveredStore {
     pub(super) root_lock: StoreDirLock,
-    pub(super) log: Arc<LogSegments>,
-    pub(super) frames: Option<FrameTable>,
+    pub(super) log: Arc<CommitLogSegments>,
+    pub(super) frames: Option<RaftFrameIndex>,
     pub(super) queues: ConsumeQueueStore,
     pub(super) index: Option<IndexService>,
-    pub(super) files: CheckpointFiles,
+    pub(super) files: StoreCheckpointFiles,
     pub(super) checkpoint: StoreCheckpoint,
     pub(super) flush_mark: FlushMarkFile,
-    pub(super) recovered: RecoveryResult,
+    pub(super) recovered: StoreRecoveryResult,
     pub(super) last_stop: LastShutdown,
     pub(super) flushed: u64,
     pub(super) inherited: u64,
@@ -61,7 +61,7 @@ impl RecoveredStore {
                     .map_err(|e| StoreError::io("read", directory, e))?;
             }
         }
-        let log = Arc::new(LogSegments::open(
+        let log = Arc::new(CommitLogSegments::open(
             config.commit_log_dir(),
             config.segment_size,
             disk.clone(),
@@ -86,7 +86,7 @@ impl RecoveredStore {
             descriptor_limit(),
             config.delay_levels_ms.clone(),
         )?;
-        let (files, checkpoint, mut own) = CheckpointFiles::open(&root)?;
+        let (files, checkpoint, mut own) = StoreCheckpointFiles::open(&root)?;
         if let Some(own) = own.as_mut().filter(|_| failed) {
             // Treat this like a power cut: data that was not synced may be missing, although the
             // machine kept running.
@@ -103,7 +103,7 @@ impl RecoveredStore {
                 "the last files of the commit log are missing, with their messages"
             );
         }
-        let left = PreviousRunState {
+        let left = PreviousStoreRunState {
             clean,
             failed,
             lacks_end: lost_end.is_some(),
@@ -150,7 +150,7 @@ impl RecoveredStore {
         };
         let inherited = if clean || noted.is_none() { 0 } else { end };
         let frames = match compacted {
-            Some(compacted) => Some(FrameTable::open(log.clone(), compacted, end)?),
+            Some(compacted) => Some(RaftFrameIndex::open(log.clone(), compacted, end)?),
             None => None,
         };
         let checkpoint = persist_recovery(&files, &recovered, checkpoint, config)?;
@@ -191,7 +191,7 @@ impl RecoveredStore {
 
 /// What the last process left behind.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PreviousRunState {
+pub(super) struct PreviousStoreRunState {
     /// The process closed the store.
     pub(super) clean: bool,
     /// A write or a sync of the process failed.
@@ -205,7 +205,7 @@ pub(super) struct PreviousRunState {
     pub(super) began_in_this_boot: bool,
 }
 
-impl PreviousRunState {
+impl PreviousStoreRunState {
     pub(super) fn last_shutdown(&self) -> LastShutdown {
         match self.own {
             // Slaves or other members may still have the missing messages.
@@ -256,8 +256,8 @@ pub(super) fn flushed(
 /// Saves what recovery found to be no longer valid, before new content takes its place. Returns the
 /// checkpoint.
 pub(super) fn persist_recovery(
-    files: &CheckpointFiles,
-    recovered: &RecoveryResult,
+    files: &StoreCheckpointFiles,
+    recovered: &StoreRecoveryResult,
     mut checkpoint: StoreCheckpoint,
     config: &StoreConfig,
 ) -> Result<StoreCheckpoint, StoreError> {
@@ -287,7 +287,7 @@ pub(super) fn persist_recovery(
 mod tests {
     use super::*;
 
-    const LEFT: PreviousRunState = PreviousRunState {
+    const LEFT: PreviousStoreRunState = PreviousStoreRunState {
         clean: false,
         failed: false,
         lacks_end: false,
@@ -297,12 +297,12 @@ mod tests {
 
     #[test]
     fn a_stop_is_harmless_only_if_no_unsynced_data_can_be_missing() {
-        let own = |own| PreviousRunState { own, ..LEFT };
+        let own = |own| PreviousStoreRunState { own, ..LEFT };
         for (case, left, stop) in [
             ("killed", LEFT, LastShutdown::Killed),
             (
                 "closed",
-                PreviousRunState {
+                PreviousStoreRunState {
                     clean: true,
                     ..LEFT
                 },
@@ -310,7 +310,7 @@ mod tests {
             ),
             (
                 "restart of the machine",
-                PreviousRunState {
+                PreviousStoreRunState {
                     began_in_this_boot: false,
                     ..own(Some((false, 70)))
                 },
@@ -324,7 +324,7 @@ mod tests {
             ("killed at its first start", own(None), LastShutdown::Killed),
             (
                 "a sync failed",
-                PreviousRunState {
+                PreviousStoreRunState {
                     failed: true,
                     ..own(Some((false, 70)))
                 },
@@ -332,7 +332,7 @@ mod tests {
             ),
             (
                 "closed, then files were lost",
-                PreviousRunState {
+                PreviousStoreRunState {
                     clean: true,
                     lacks_end: true,
                     ..LEFT

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
 use crate::consume_queue::{ConsumeQueue, partition};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
@@ -86,7 +86,7 @@ impl MessageStore {
         let mut bytes = Vec::new();
         self.read_log(phy_offset, END_FILE_MIN_BLANK as usize, &mut bytes)
             .ok()?;
-        let PeekedRecord::Record { size } = record::peek(&bytes) else {
+        let PeekedCommitLogRecord::Record { size } = record::peek(&bytes) else {
             return None;
         };
         let rest = self.log.size() - phy_offset % self.log.size();
@@ -110,7 +110,7 @@ impl MessageStore {
             is_read.then_some(bytes)
         };
         let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
-        let PeekedRecord::Record { size } = record::peek(&head) else {
+        let PeekedCommitLogRecord::Record { size } = record::peek(&head) else {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;

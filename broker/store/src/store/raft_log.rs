@@ -8,7 +8,7 @@
 use super::*;
 
 impl MessageStore {
-    fn table(&self) -> Result<&FrameTable, StoreError> {
+    fn table(&self) -> Result<&RaftFrameIndex, StoreError> {
         self.frames
             .as_ref()
             .ok_or_else(|| StoreError::Invalid("this log has no frames".to_owned()))
@@ -21,25 +21,25 @@ impl MessageStore {
     }
 
     /// Index and term of the last entry.
-    pub fn last_entry(&self) -> EntryId {
+    pub fn last_entry(&self) -> RaftEntryId {
         self.frames
             .as_ref()
-            .map_or(EntryId::default(), FrameTable::last)
+            .map_or(RaftEntryId::default(), RaftFrameIndex::last)
     }
 
     /// Index and term of the entry before the first one in the log.
-    pub fn compacted_entry(&self) -> EntryId {
+    pub fn compacted_entry(&self) -> RaftEntryId {
         self.log_start().0
     }
 
     /// Index and term of the entry before the first one, and the position of the first one. Both
     /// are from the same moment, also while retention deletes a file: another member that begins
     /// its log there would otherwise wait for entries at positions that do not exist.
-    pub fn log_start(&self) -> (EntryId, u64) {
+    pub fn log_start(&self) -> (RaftEntryId, u64) {
         self.frames
             .as_ref()
-            .map(FrameTable::start)
-            .unwrap_or_else(|| (EntryId::default(), self.log.min()))
+            .map(RaftFrameIndex::start)
+            .unwrap_or_else(|| (RaftEntryId::default(), self.log.min()))
     }
 
     /// Returns the frame of an entry, or `None` if the entry is not in the log.
@@ -113,7 +113,7 @@ impl MessageStore {
     ///
     /// If the store is unwritable or has no Raft log, `term` is stale, or entries are pending.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
-        self.check_writable(AppendPriority::Essential, || 0)?;
+        self.check_writable(DiskReservePriority::Essential, || 0)?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
         let mut state = self.append.lock();
         if term < table.last().term {
@@ -131,7 +131,7 @@ impl MessageStore {
 
     /// Closes the gate, so that `append` is refused. Returns the last entry. Only the caller can
     /// add entries after it.
-    pub fn close_gate(&self) -> EntryId {
+    pub fn close_gate(&self) -> RaftEntryId {
         let mut state = self.append.lock();
         state.gate = None;
         self.last_entry()
@@ -174,7 +174,7 @@ impl MessageStore {
         if self.scan_from.load(Ordering::Acquire) != u64::MAX {
             return Ok(());
         }
-        let WriterState {
+        let CommitLogWriterState {
             batch, unconfirmed, ..
         } = &mut *writer;
         let given_up = state
@@ -192,15 +192,15 @@ impl MessageStore {
 
     /// Sets the function that is called before `append` creates an entry. Must be called before the
     /// gate is opened for the first time.
-    pub fn set_frame_append_hook(&self, stamp: Arc<dyn FrameAppendHook>) {
+    pub fn set_frame_append_hook(&self, stamp: Arc<dyn RaftFrameAppendHook>) {
         let _ = self.frame_stamp.set(stamp);
     }
 
     /// Calls the frame stamp for the next frame. After this the append cannot fail any more.
     pub(super) fn run_frame_append_hook(
         &self,
-        table: &FrameTable,
-        state: &AppendState,
+        table: &RaftFrameIndex,
+        state: &CommitLogAppendState,
         term: u64,
         kind: u32,
         total: u64,
@@ -208,7 +208,7 @@ impl MessageStore {
         let Some(stamp) = self.frame_stamp.get() else {
             return Ok(());
         };
-        let entry = EntryId {
+        let entry = RaftEntryId {
             index: table.last().index + 1,
             term,
         };
@@ -225,8 +225,8 @@ impl MessageStore {
     /// Appends a frame. Call it under the append lock, after [`MessageStore::roll`].
     pub(super) fn push_frame(
         &self,
-        table: &FrameTable,
-        state: &mut AppendState,
+        table: &RaftFrameIndex,
+        state: &mut CommitLogAppendState,
         term: u64,
         kind: u32,
         body: &[u8],
@@ -294,7 +294,7 @@ impl MessageStore {
     ///
     /// If the gate is closed, the store is unwritable or busy, or the entry is rejected.
     pub fn append_counted(&self, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
-        self.check_writable(AppendPriority::Essential, || body.len())?;
+        self.check_writable(DiskReservePriority::Essential, || body.len())?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
         let total = self.fits(FRAME_HEADER + body.len())?;
         let mut state = self.append.lock();
@@ -452,7 +452,7 @@ impl MessageStore {
     /// # Errors
     ///
     /// If the store has no Raft log or its files cannot be reset.
-    pub fn start_after(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
+    pub fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let table = self.table()?;
         self.close_gate();
         self.follow_log()?;

@@ -268,11 +268,11 @@ impl MessageStore {
             }
             let rest = size - at % size;
             match record::peek(&block[(at - block_at) as usize..]) {
-                PeekedRecord::Blank { size } if size as u64 == rest => {
+                PeekedCommitLogRecord::Blank { size } if size as u64 == rest => {
                     places.push((at, at + END_FILE_MIN_BLANK));
                     at += rest;
                 }
-                PeekedRecord::Record { size } if size as u64 <= rest => {
+                PeekedCommitLogRecord::Record { size } if size as u64 <= rest => {
                     if at + size as u64 > to {
                         break;
                     }

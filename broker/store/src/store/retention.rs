@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use crate::error::{NotWritableReason, StoreError};
-use crate::put::AppendPriority;
-use crate::store::{DeletionGuard, MessageStore, error_chain};
+use crate::put::DiskReservePriority;
+use crate::store::{CommitLogDeletionPredicate, MessageStore, error_chain};
 
 /// No append uses the last bytes of the disk, which are for queues and metadata files. On a small
 /// disk this is 1 %.
@@ -24,7 +24,7 @@ fn modified_ms(path: &Path) -> io::Result<i64> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DeletionReason {
+enum SegmentDeletionReason {
     Expired,
     Forced,
 }
@@ -45,7 +45,7 @@ impl MessageStore {
     #[inline]
     pub fn check_writable(
         &self,
-        priority: AppendPriority,
+        priority: DiskReservePriority,
         bytes: impl FnOnce() -> usize,
     ) -> Result<(), NotWritableReason> {
         match self.writable() {
@@ -59,11 +59,11 @@ impl MessageStore {
     }
 
     #[cold]
-    fn fits_in_reserve(&self, priority: AppendPriority, bytes: u64) -> bool {
+    fn fits_in_reserve(&self, priority: DiskReservePriority, bytes: u64) -> bool {
         let kept_percent = match priority {
-            AppendPriority::Producer => return false,
-            AppendPriority::FollowUp => (100.0 - self.live.warning_level_percent()) / 2.0,
-            AppendPriority::Essential => 0.0,
+            DiskReservePriority::Producer => return false,
+            DiskReservePriority::FollowUp => (100.0 - self.live.warning_level_percent()) / 2.0,
+            DiskReservePriority::Essential => 0.0,
         };
         let usage = self.disk.usage(self.log.dir());
         let one_percent = usage.total / 100;
@@ -176,7 +176,7 @@ impl MessageStore {
                 break;
             };
             let first = self.log.min();
-            let may_go = |guard: &DeletionGuard| guard(first..first + self.log.size());
+            let may_go = |guard: &CommitLogDeletionPredicate| guard(first..first + self.log.size());
             if !self.deletion_guard.get().is_none_or(may_go) {
                 break;
             }
@@ -225,7 +225,7 @@ impl MessageStore {
         &self,
         forced: bool,
         now: i64,
-    ) -> Result<Option<DeletionReason>, StoreError> {
+    ) -> Result<Option<SegmentDeletionReason>, StoreError> {
         let Some(first) = self.log.at(self.log.min()) else {
             return Ok(None);
         };
@@ -235,15 +235,15 @@ impl MessageStore {
             return Ok(None);
         }
         if forced {
-            return Ok(Some(DeletionReason::Forced));
+            return Ok(Some(SegmentDeletionReason::Forced));
         }
         if first.is_missing {
-            return Ok(Some(DeletionReason::Expired));
+            return Ok(Some(SegmentDeletionReason::Expired));
         }
         let modified =
             modified_ms(&first.path).map_err(|e| StoreError::io("look at", &first.path, e))?;
         let reserved = self.live.reserved_ms();
-        Ok((now.saturating_sub(modified) > reserved).then_some(DeletionReason::Expired))
+        Ok((now.saturating_sub(modified) > reserved).then_some(SegmentDeletionReason::Expired))
     }
 
     fn expire(&self) -> Result<(), StoreError> {

@@ -21,7 +21,7 @@ impl MessageStore {
     /// Like [`MessageStore::drive`]. Returns false if work remains after this many rounds.
     pub(super) fn drive_rounds(&self, rounds: usize) -> bool {
         let has_work = || self.has_work();
-        let round = |writer: &mut WriterState| self.write_round(writer);
+        let round = |writer: &mut CommitLogWriterState| self.write_round(writer);
         self.writer.drive(rounds, has_work, round)
     }
 
@@ -37,7 +37,7 @@ impl MessageStore {
     }
 
     /// One round of [`MessageStore::drive`]. Returns false if there was nothing to do.
-    pub(super) fn write_round(&self, writer: &mut WriterState) -> bool {
+    pub(super) fn write_round(&self, writer: &mut CommitLogWriterState) -> bool {
         if !self.has_work() {
             return false;
         }
@@ -127,7 +127,7 @@ impl MessageStore {
         self.poison(error_chain(&error));
     }
 
-    pub(super) fn dispatch(&self, writer: &mut WriterState) -> Result<(), StoreError> {
+    pub(super) fn dispatch(&self, writer: &mut CommitLogWriterState) -> Result<(), StoreError> {
         let written = self.written.load(Ordering::Acquire);
         let external = self.external_confirm.load(Ordering::Acquire);
         let limit = if external {
@@ -224,14 +224,14 @@ impl MessageStore {
                 continue;
             }
             match record::peek(&bytes) {
-                PeekedRecord::Blank { size } if size as u64 == rest => {
+                PeekedCommitLogRecord::Blank { size } if size as u64 == rest => {
                     // The padding may not have arrived completely yet.
                     if position + rest > limit {
                         break;
                     }
                     position += rest;
                 }
-                PeekedRecord::Record { size } if size as u64 <= rest => {
+                PeekedCommitLogRecord::Record { size } if size as u64 <= rest => {
                     if position + size as u64 > limit {
                         break;
                     }

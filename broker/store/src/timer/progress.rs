@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::upstream::TimerCheckpoint;
 use crate::commit_log::record::i64_at;
-use crate::fs::slot_file::SlotFile;
+use crate::fs::slot_file::DoubleBufferedFile;
 
 /// The three fields belong together. A broker that continues from here delivers each message once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,14 +57,14 @@ const NEWEST_LEN: usize = TimerProgress::LEN + TimerCheckpoint::LEN;
 /// The content for the file `newest` of a copy of the store: the progress that is in the file
 /// `synced`, if there is any. Its delivered messages are on disk.
 pub fn synced_timer_progress(synced: &Path) -> Option<Vec<u8>> {
-    let bytes = SlotFile::read(synced).ok()??;
+    let bytes = DoubleBufferedFile::read(synced).ok()??;
     (bytes.len() == NEWEST_LEN).then_some(bytes)
 }
 
 /// The progress in two files: `newest` is used after `kill -9`, `synced` after a power cut.
 pub struct TimerProgressFiles {
     newest: File,
-    synced: SlotFile,
+    synced: DoubleBufferedFile,
     seen: [u8; TimerCheckpoint::LEN],
 }
 
@@ -84,7 +84,7 @@ impl TimerProgressFiles {
         let path = dir.join("newest");
         let synced = dir.join("synced");
         let bytes = if power_lost {
-            SlotFile::read(&synced).or_else(|e| match e.kind() {
+            DoubleBufferedFile::read(&synced).or_else(|e| match e.kind() {
                 io::ErrorKind::InvalidData => Ok(None),
                 _ => Err(e),
             })?
@@ -107,7 +107,7 @@ impl TimerProgressFiles {
             .open(&path)?;
         let files = Self {
             newest,
-            synced: SlotFile::new(synced),
+            synced: DoubleBufferedFile::new(synced),
             seen,
         };
         Ok((files, known))

@@ -6,8 +6,8 @@ use super::*;
 
 const MINUTE: i64 = 60_000;
 
-fn message(due_ms: i64, phy_offset: u64) -> TimerUnit {
-    TimerUnit {
+fn message(due_ms: i64, phy_offset: u64) -> TimerIndexEntry {
+    TimerIndexEntry {
         due_ms,
         phy_offset,
         size: 300,
@@ -61,7 +61,7 @@ proptest! {
         let mut index = TimerIndex::open(dir.path().join("timers"), now).unwrap();
         let mut model = BTreeSet::new();
         let mut log = 0;
-        let mut added: Vec<TimerUnit> = Vec::new();
+        let mut added: Vec<TimerIndexEntry> = Vec::new();
         for step in steps {
             match step {
                 TimerOp::Add(minutes, count) => {
@@ -77,7 +77,7 @@ proptest! {
                     let Some((due, phy_offset)) = (!model.is_empty())
                         .then(|| *which.get(&model.iter().copied().collect::<Vec<_>>())) else { continue };
                     log += 1000;
-                    let old = TimerUnit { size: 0, kind: TimerRecordKind::Replaced, ..message(due, phy_offset) };
+                    let old = TimerIndexEntry { size: 0, kind: TimerRecordKind::Replaced, ..message(due, phy_offset) };
                     let units = [old, message(due, log)];
                     index.add(&units).unwrap();
                     model.remove(&(due, phy_offset));
@@ -132,7 +132,7 @@ proptest! {
         };
         let (mut found, read_time) = upstream.read(now, &of_record).unwrap();
         found.sort_by_key(|unit| unit.phy_offset);
-        let waits = |unit: &&TimerUnit| !progress.is_delivered(unit.due_ms, unit.phy_offset);
+        let waits = |unit: &&TimerIndexEntry| !progress.is_delivered(unit.due_ms, unit.phy_offset);
         prop_assert_eq!(found, units.iter().filter(waits).copied().collect::<Vec<_>>());
         prop_assert_eq!(read_time, now);
         let beyond = units.iter().filter(waits).filter(|unit| unit.due_ms - now >= 172_800_000);
@@ -144,11 +144,11 @@ proptest! {
 fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
     let dir = tempfile::tempdir().unwrap();
     let mut index = TimerIndex::open(dir.path().join("timers"), 0).unwrap();
-    let other = TimerUnit {
+    let other = TimerIndexEntry {
         topic_hash: 8,
         ..message(MINUTE, 3)
     };
-    let delete = TimerUnit {
+    let delete = TimerIndexEntry {
         kind: TimerRecordKind::Delete,
         ..message(90 * MINUTE, 4)
     };

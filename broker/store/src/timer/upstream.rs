@@ -15,7 +15,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::{TimerIndex, TimerProgress, TimerRecordKind, TimerUnit};
+use super::{TimerIndex, TimerIndexEntry, TimerProgress, TimerRecordKind};
 use crate::commit_log::record::{BLANK_MAGIC, i32_at, i64_at};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::fs::disk::read_full_at;
@@ -159,8 +159,8 @@ impl UpstreamTimerFiles {
     pub fn read(
         &self,
         read_time_ms: i64,
-        of_record: &dyn Fn(u64, u32) -> Option<TimerUnit>,
-    ) -> io::Result<(Vec<TimerUnit>, i64)> {
+        of_record: &dyn Fn(u64, u32) -> Option<TimerIndexEntry>,
+    ) -> io::Result<(Vec<TimerIndexEntry>, i64)> {
         let slots = self.slots()?;
         let precision = precision_of(&slots, read_time_ms);
         let read_time_ms = read_time_ms.div_euclid(precision) * precision;
@@ -187,7 +187,7 @@ impl UpstreamTimerFiles {
                 }
                 return;
             }
-            units.push(TimerUnit {
+            units.push(TimerIndexEntry {
                 due_ms: unit.due_ms,
                 phy_offset: unit.phy_offset,
                 size: unit.size,

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use combining_lock::CombiningLock;
 use loom::thread;
-use ring::LogRing;
+use ring::CommitLogTailRing;
 use signal::{WakeRequest, WakeSignal};
 use sync::{Arc, AtomicBool, AtomicU64, CHUNK, Mutex, Ordering};
 use waiters::WatermarkWaiters;
@@ -159,7 +159,7 @@ fn byte_at(position: u64) -> u8 {
 #[test]
 fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
     every_order(|| {
-        let (ring, mut tail) = LogRing::new(2 * CHUNK, 1);
+        let (ring, mut tail) = CommitLogTailRing::new(2 * CHUNK, 1);
         let ring = Arc::new(ring);
         let reader = {
             let ring = ring.clone();
@@ -192,7 +192,7 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
 #[test]
 fn the_writer_reads_what_others_append_behind_it() {
     every_order(|| {
-        let (ring, tail) = LogRing::new(3 * CHUNK, 0);
+        let (ring, tail) = CommitLogTailRing::new(3 * CHUNK, 0);
         let shared = Arc::new((ring, Mutex::new(tail), AtomicU64::new(0)));
         let appender = {
             let shared = shared.clone();

@@ -77,15 +77,15 @@ impl<T> RwLock<T> {
 }
 
 /// Each byte has a loom cell next to it, which detects simultaneous access.
-pub(crate) struct SharedBytes {
+pub(crate) struct UnsafeSharedBuffer {
     bytes: Box<[UnsafeCell<u8>]>,
     seen: Box<[loom::cell::UnsafeCell<()>]>,
 }
 
 // SAFETY: see the crate's module `sync`. Here loom checks the condition.
-unsafe impl Sync for SharedBytes {}
+unsafe impl Sync for UnsafeSharedBuffer {}
 
-impl SharedBytes {
+impl UnsafeSharedBuffer {
     pub(crate) fn zeroed(len: usize) -> Self {
         Self {
             bytes: (0..len).map(|_| UnsafeCell::new(0)).collect(),

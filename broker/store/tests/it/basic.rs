@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use store::{
-    BoundaryType, ConfirmMode, GetMessageStatus, MessageFilter, MessageStore, PropertyFilter,
+    BoundaryType, ConfirmOffsetMode, GetMessageStatus, MessageFilter, MessageStore, PropertyFilter,
     PutError,
 };
 
@@ -221,7 +221,7 @@ fn external_confirm_holds_back_what_is_visible() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     put(&store, "t", 0, b"before");
-    store.set_confirm(ConfirmMode::External);
+    store.set_confirm(ConfirmOffsetMode::External);
     let first = put(&store, "t", 0, b"one");
     let second = put(&store, "t", 0, b"two");
     assert_eq!(store.written(), second.end);

@@ -277,7 +277,7 @@ fn a_log_is_given_up_on_a_full_disk() {
     store.advance_confirm(store.written());
     disk.write.store(3, Ordering::SeqCst);
     put(&store, "t", 0, b"not written");
-    let entry = store::EntryId { index: 99, term: 2 };
+    let entry = store::RaftEntryId { index: 99, term: 2 };
     store.start_after(entry, 32 << 10).unwrap();
     assert_eq!((store.last_entry(), store.appended()), (entry, 32 << 10));
     assert_eq!(store.max_offset("t", 0), 0);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use store::{
-    GetMessageStatus, MessageStore, StoreConfig, TIMER_TOPIC, TimerUnit, UpstreamTimerFiles,
+    GetMessageStatus, MessageStore, StoreConfig, TIMER_TOPIC, TimerIndexEntry, UpstreamTimerFiles,
 };
 
 use crate::common::*;
@@ -253,12 +253,13 @@ fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     let upstream = UpstreamTimerFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
-    let read = |phy_offset: u64, _| Some(TimerUnit::from_record(&store.record_at(phy_offset)?)?.0);
+    let read =
+        |phy_offset: u64, _| Some(TimerIndexEntry::from_record(&store.record_at(phy_offset)?)?.0);
     let (mut units, read_time) = upstream.read(checkpoint.read_time_ms, &read).unwrap();
     assert_eq!(read_time, 1_797_550_900_000);
     units.sort_by_key(|unit| unit.phy_offset);
     let queue = store.query_consume_queue(TIMER_TOPIC, 0, 0, 100);
-    let expected: Vec<TimerUnit> = queue[5..]
+    let expected: Vec<TimerIndexEntry> = queue[5..]
         .iter()
         .map(|(phy_offset, ..)| read(phy_offset.unsigned_abs(), 0).unwrap())
         .collect();

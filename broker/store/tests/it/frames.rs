@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use store::{EntryId, FRAME_HEADER, MessageStore, PutError, RaftFrame, RaftLogConfig, StoreConfig};
+use store::{
+    FRAME_HEADER, MessageStore, PutError, RaftEntryId, RaftFrame, RaftLogConfig, StoreConfig,
+};
 
 use crate::common::*;
 
@@ -187,7 +189,7 @@ fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
     old.truncate_from(agreed + 1).unwrap();
     assert_eq!(
         old.last_entry(),
-        EntryId {
+        RaftEntryId {
             index: agreed,
             term: 1
         }
@@ -481,7 +483,7 @@ fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
         .into_iter()
         .find(|f| f.position == 32 << 10)
         .unwrap();
-    let entry = EntryId {
+    let entry = RaftEntryId {
         index: first.index - 1,
         term: 1,
     };

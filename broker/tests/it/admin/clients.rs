@@ -241,7 +241,7 @@ async fn relays_carry_the_clients_answer_back() {
         );
     }
     assert_eq!(
-        protocol::message::RecordView::parse(&asked.body)
+        protocol::message::MessageRecordView::parse(&asked.body)
             .unwrap()
             .body,
         b"hello"

@@ -1,6 +1,6 @@
 use broker::processor::NOT_SERVED;
 use harness::{TestBroker, request, send_request};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{request_code as code, response_code};
 
 use super::support::{assert_recorded_shape, property, recorded};
@@ -151,7 +151,7 @@ async fn keys_of_new_topics_and_of_every_message_count_at_once() {
     assert_eq!(response.ext("MSG_REGION"), Some("north"));
     assert_eq!(response.ext("TRACE_ON"), Some("false"));
     let stored = rig.admin.until_pulled("G", "Wanted", 0, 1).await;
-    let record = RecordView::parse(&stored).unwrap();
+    let record = MessageRecordView::parse(&stored).unwrap();
     assert_eq!(property(&record, "MSG_REGION").as_deref(), Some("north"));
     assert_eq!(property(&record, "TRACE_ON").as_deref(), Some("false"));
     rig.stop().await;

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use harness::{AdjustableClock, TestBroker, eventually};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::request_code as code;
 
 use super::support::property;
@@ -33,7 +33,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
     rig.admin.produce("T", 1, "later", properties).await;
     assert_eq!(rig.admin.pull("G", "T", 1, 0).await.code, 19);
     let body = rig.admin.until_pulled("G", "T", 1, 0).await;
-    let record = RecordView::parse(&body).unwrap();
+    let record = MessageRecordView::parse(&body).unwrap();
     assert!(
         record.store_timestamp >= sent + 1000,
         "{} after {sent}",
@@ -82,7 +82,7 @@ async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
     rig.admin.create_topic("T", 2).await;
     for offset in [0, 1] {
         let body = rig.admin.until_pulled("G", "T", 1, offset).await;
-        assert_eq!(RecordView::parse(&body).unwrap().body, b"later");
+        assert_eq!(MessageRecordView::parse(&body).unwrap().body, b"later");
     }
     rig.stop().await;
 }
@@ -106,7 +106,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
         .start()
         .await;
     let body = rig.admin.until_pulled("G", "T", 0, 1).await;
-    assert_eq!(RecordView::parse(&body).unwrap().body, b"second");
+    assert_eq!(MessageRecordView::parse(&body).unwrap().body, b"second");
     eventually("both levels to be done", async || {
         rig.broker.state.schedule.progress() == [(1, 1, 1), (2, 1, 1)]
     })
@@ -151,7 +151,7 @@ async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() 
     };
     assert_eq!(send_back(&position(&id), "1").await.code, 0);
     let body = rig.admin.until_pulled("G", "%RETRY%G", 0, 0).await;
-    let again = RecordView::parse(&body).unwrap();
+    let again = MessageRecordView::parse(&body).unwrap();
     assert_eq!(
         (again.body, again.reconsume_times, again.flag),
         (&b"hard"[..], 1, 7)
@@ -171,7 +171,7 @@ async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() 
         0
     );
     let body = rig.admin.until_pulled("G", "%DLQ%G", 0, 0).await;
-    let dead = RecordView::parse(&body).unwrap();
+    let dead = MessageRecordView::parse(&body).unwrap();
     assert_eq!((dead.body, dead.reconsume_times), (&b"hard"[..], 2));
     assert_eq!(
         property(&dead, "ORIGIN_MESSAGE_ID").as_deref(),

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData};
 use protocol::json;
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use serde_json::Value;
 
 pub(crate) fn consumer(client_id: &str, group: &str, topics: &[&str]) -> HeartbeatData {
@@ -36,7 +36,7 @@ pub(crate) fn producer(client_id: &str, group: &str) -> HeartbeatData {
     }
 }
 
-pub(crate) fn property(record: &RecordView<'_>, name: &str) -> Option<String> {
+pub(crate) fn property(record: &MessageRecordView<'_>, name: &str) -> Option<String> {
     record
         .property(name)
         .map(|value| String::from_utf8(value.to_vec()).unwrap())

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use harness::{TestBroker, eventually};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{json, request_code as code};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -115,7 +115,7 @@ async fn take_over(name: &str) {
         .admin
         .until_pulled("store-group-all", "store-small", queue, last)
         .await;
-    let record = RecordView::parse(&body).unwrap();
+    let record = MessageRecordView::parse(&body).unwrap();
     assert_eq!(property(&record, "DELAY").as_deref(), Some("18"));
     assert_eq!(
         property(&record, "UNIQ_KEY").as_deref(),

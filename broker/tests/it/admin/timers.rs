@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use harness::{AdjustableClock, TestBroker, eventually, send_request};
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{json, request_code as code};
 use store::{Clock as _, SystemClock, TimerCheckpoint, UpstreamTimerFiles};
 use tempfile::TempDir;
@@ -102,7 +102,7 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
     }
     assert_eq!(bodies(&rig, "T", 1).await, ["ms", "at", "sec"]);
     let response = rig.admin.pull("G", "T", 1, 1).await;
-    let record = RecordView::parse(&response.body).unwrap();
+    let record = MessageRecordView::parse(&response.body).unwrap();
     assert!(
         record.store_timestamp >= at,
         "{} < {at}",

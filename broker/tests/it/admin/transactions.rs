@@ -10,7 +10,7 @@ use harness::{
     AdjustableClock, RecordingClient, TestBroker, eventually, request, send_request, small_config,
     start_broker,
 };
-use protocol::message::RecordView;
+use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
@@ -91,7 +91,7 @@ async fn register_producer(client: &RecordingClient) {
 
 async fn body_at(client: &RecordingClient, topic: &str, offset: i64) -> String {
     let bytes = client.until_pulled("G", topic, 0, offset).await;
-    let record = RecordView::parse(&bytes).unwrap();
+    let record = MessageRecordView::parse(&bytes).unwrap();
     String::from_utf8(record.body.to_vec()).unwrap()
 }
 
@@ -149,7 +149,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
     end_transaction(admin, &first, COMMIT).await;
 
     let bytes = admin.until_pulled("G", "T", 0, 0).await;
-    let record = RecordView::parse(&bytes).unwrap();
+    let record = MessageRecordView::parse(&bytes).unwrap();
     assert_eq!(record.size, bytes.len(), "one message");
     assert_eq!((record.body, record.flag), (&b"first"[..], 7));
     // The same value as in upstream.
@@ -248,7 +248,7 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
     let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
     for (at, request) in requests.iter().enumerate() {
         assert_eq!(request.ext("msgId"), Some("Ux"));
-        let record = RecordView::parse(&request.body).unwrap();
+        let record = MessageRecordView::parse(&request.body).unwrap();
         // The message is as the producer sent it. Upstream loses the flag.
         assert_eq!(
             (record.topic, record.body, record.flag),
@@ -357,7 +357,7 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     let bytes = admin
         .until_pulled("G", "TRANS_CHECK_MAX_TIME_TOPIC", 0, 0)
         .await;
-    let given_up = RecordView::parse(&bytes).unwrap();
+    let given_up = MessageRecordView::parse(&bytes).unwrap();
     assert_eq!(given_up.body, b"x");
     let times = property(&given_up, "TRANSACTION_CHECK_TIMES");
     assert_eq!(times.as_deref(), Some("2"));
@@ -371,7 +371,7 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     admin.ok(code::RESUME_CHECK_HALF_MESSAGE, &resume).await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 1).await;
     let request = &admin.asked(code::CHECK_TRANSACTION_STATE)[0];
-    let record = RecordView::parse(&request.body).unwrap();
+    let record = MessageRecordView::parse(&request.body).unwrap();
     let times = property(&record, "TRANSACTION_CHECK_TIMES");
     assert_eq!(times.as_deref(), Some("1"));
     end_transaction(admin, &HalfMessageRef::of_question(request), COMMIT).await;
@@ -493,7 +493,7 @@ async fn take_over(name: &str) {
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;
     let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
     for request in &requests {
-        let record = RecordView::parse(&request.body).unwrap();
+        let record = MessageRecordView::parse(&request.body).unwrap();
         assert_eq!(property(&record, "no").as_deref(), Some("302"), "{name}");
         assert_eq!((record.topic, record.flag), (&b"store-small"[..], 302));
     }
@@ -505,7 +505,9 @@ async fn take_over(name: &str) {
         ("commitOrRollback", COMMIT),
         ("fromTransactionCheck", "true"),
     ];
-    let queue_id = RecordView::parse(&requests[1].body).unwrap().queue_id;
+    let queue_id = MessageRecordView::parse(&requests[1].body)
+        .unwrap()
+        .queue_id;
     let end = || rig.broker.state.store.max_offset("store-small", queue_id);
     let before = end();
     admin.ok(code::END_TRANSACTION, &fields).await;

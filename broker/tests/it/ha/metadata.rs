@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
-use broker_core::node::role::{ReplicaRole, RoleState};
+use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use harness::{eventually, start_broker};
 use namesrv::NameServer;
 use protocol::body::ClusterInfo;
@@ -191,7 +191,7 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
     .await;
     same_queues(&a, &b);
     // From now on this broker delivers the delayed messages.
-    b.state.node.role.set(RoleState {
+    b.state.node.role.set(ReplicaRoleState {
         role: ReplicaRole::Master,
         broker_id: 0,
         sync: false,
@@ -421,11 +421,11 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
 
     let role = b.state.node.role.current();
     let as_role = |role: ReplicaRole, broker_id: i64| {
-        b.state.node.role.set(RoleState {
+        b.state.node.role.set(ReplicaRoleState {
             role,
             broker_id,
             term: 1,
-            ..RoleState::clone(&b.state.node.role.current())
+            ..ReplicaRoleState::clone(&b.state.node.role.current())
         });
     };
     as_role(ReplicaRole::Undecided, -1);
@@ -444,7 +444,7 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
         [(0, b.state.node.address().to_owned())]
     );
     at.sent("as a master", response_code::SUCCESS).await;
-    b.state.node.role.set(RoleState::clone(&role));
+    b.state.node.role.set(ReplicaRoleState::clone(&role));
     eventually("the old id is gone", async || {
         members(&name_server, &at).await == [(1, b.state.node.address().to_owned())]
     })

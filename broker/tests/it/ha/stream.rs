@@ -13,7 +13,7 @@ use bytes::BytesMut;
 use harness::{TIMEOUT, eventually, start_broker};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
-use remoting::connection::RequestView;
+use remoting::connection::RemotingRequestView;
 use remoting::server::{self, RemotingService, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -418,7 +418,7 @@ impl RemotingService for BusyMaster {
         &self,
         _: &Arc<Connection>,
         (): &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let response = match request.to_command().code {

@@ -17,10 +17,10 @@ fn integer_and_object_keys_are_read() {
     assert_eq!(body.offset_table[&MessageQueue::new("T", "b", 1)], 5);
     assert_eq!(body.offset_table[&MessageQueue::new("T", "b", 0)], -1);
 
-    let escaped = to_vec(&body, QueueKeyStyle::Escaped);
+    let escaped = to_vec(&body, JsonQueueKeyStyle::Escaped);
     assert_eq!(from_slice::<ResetOffsetBody>(&escaped).unwrap(), body);
     assert!(serde_json::from_slice::<Value>(&escaped).is_ok());
-    let raw = to_vec(&body, QueueKeyStyle::Raw);
+    let raw = to_vec(&body, JsonQueueKeyStyle::Raw);
     assert_eq!(
         String::from_utf8(raw).unwrap(),
         r#"{"offsetTable":{{"brokerName":"b","queueId":0,"topic":"T"}:-1,{"brokerName":"b","queueId":1,"topic":"T"}:5}}"#
@@ -35,7 +35,7 @@ fn integer_keys_are_written_quoted_and_compact() {
         cluster: "c".to_owned(),
         ..BrokerData::default()
     };
-    for style in [QueueKeyStyle::Raw, QueueKeyStyle::Escaped] {
+    for style in [JsonQueueKeyStyle::Raw, JsonQueueKeyStyle::Escaped] {
         let text = String::from_utf8(to_vec(&data, style)).unwrap();
         assert!(text.contains(r#""brokerAddrs":{"0":"a:1"}"#), "{text}");
         assert!(!text.contains(' '), "{text}");
@@ -45,16 +45,16 @@ fn integer_keys_are_written_quoted_and_compact() {
 #[test]
 fn the_style_follows_the_language() {
     assert_eq!(
-        QueueKeyStyle::for_language(LanguageCode::Java),
-        QueueKeyStyle::Raw
+        JsonQueueKeyStyle::for_language(LanguageCode::Java),
+        JsonQueueKeyStyle::Raw
     );
     assert_eq!(
-        QueueKeyStyle::for_language(LanguageCode::Go),
-        QueueKeyStyle::Raw
+        JsonQueueKeyStyle::for_language(LanguageCode::Go),
+        JsonQueueKeyStyle::Raw
     );
     assert_eq!(
-        QueueKeyStyle::for_language(LanguageCode::Cpp),
-        QueueKeyStyle::Escaped
+        JsonQueueKeyStyle::for_language(LanguageCode::Cpp),
+        JsonQueueKeyStyle::Escaped
     );
 }
 

@@ -25,7 +25,7 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    let blanks = BlankValueSet::default();
+    let blanks = BlankJsonValueSet::default();
     let read = T::deserialize(CoercingDeserializer {
         value,
         blanks: &blanks,
@@ -47,9 +47,9 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
 
 /// Values that count as missing, found in the first pass. They are identified by their addresses.
 #[derive(Default)]
-struct BlankValueSet(RefCell<HashSet<*const Value>>);
+struct BlankJsonValueSet(RefCell<HashSet<*const Value>>);
 
-impl BlankValueSet {
+impl BlankJsonValueSet {
     fn add(&self, value: &Value) {
         self.0.borrow_mut().insert(std::ptr::from_ref(value));
     }
@@ -99,7 +99,7 @@ fn matches_field(written: &str, name: &str) -> bool {
 #[derive(Clone, Copy)]
 struct CoercingDeserializer<'a> {
     value: &'a Value,
-    blanks: &'a BlankValueSet,
+    blanks: &'a BlankJsonValueSet,
 }
 
 impl<'a> CoercingDeserializer<'a> {
@@ -162,10 +162,10 @@ impl<'a> CoercingDeserializer<'a> {
 
     /// The members of an object with the names of `fields`. An exact name has priority over a
     /// similar one.
-    fn members(self, fields: &'static [&'static str]) -> Result<ObjectAccess<'a>, Error> {
+    fn members(self, fields: &'static [&'static str]) -> Result<JsonObjectAccess<'a>, Error> {
         let Some(object) = self.object()? else {
             self.blanks.add(self.value);
-            return Ok(ObjectAccess::new(self, Vec::new()));
+            return Ok(JsonObjectAccess::new(self, Vec::new()));
         };
         let mut members: Vec<(&str, &Value)> = fields
             .iter()
@@ -180,7 +180,7 @@ impl<'a> CoercingDeserializer<'a> {
                 }
             }
         }
-        Ok(ObjectAccess::new(self, members))
+        Ok(JsonObjectAccess::new(self, members))
     }
 }
 
@@ -209,7 +209,7 @@ impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
             Value::Bool(yes) => visitor.visit_bool(*yes),
             Value::Number(number) => visit_number(number, visitor),
             Value::String(text) => visitor.visit_str(text),
-            Value::Array(items) => visitor.visit_seq(ArrayAccess {
+            Value::Array(items) => visitor.visit_seq(JsonArrayAccess {
                 parent: self,
                 items: items.iter(),
                 nulls: true,
@@ -264,7 +264,7 @@ impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
             Value::Array(items) => items.as_slice(),
             single => std::slice::from_ref(single),
         };
-        visitor.visit_seq(ArrayAccess {
+        visitor.visit_seq(JsonArrayAccess {
             parent: self,
             items: items.iter(),
             nulls: false,
@@ -278,7 +278,7 @@ impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
             .flatten()
             .map(|(key, value)| (&**key, value))
             .collect();
-        visitor.visit_map(ObjectAccess::new(self, members))
+        visitor.visit_map(JsonObjectAccess::new(self, members))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -321,14 +321,14 @@ impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
     }
 }
 
-struct ArrayAccess<'a> {
+struct JsonArrayAccess<'a> {
     parent: CoercingDeserializer<'a>,
     items: std::slice::Iter<'a, Value>,
     /// Whether nulls are kept. They are if any type of value is accepted.
     nulls: bool,
 }
 
-impl<'de> de::SeqAccess<'de> for ArrayAccess<'_> {
+impl<'de> de::SeqAccess<'de> for JsonArrayAccess<'_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -343,13 +343,13 @@ impl<'de> de::SeqAccess<'de> for ArrayAccess<'_> {
     }
 }
 
-struct ObjectAccess<'a> {
+struct JsonObjectAccess<'a> {
     parent: CoercingDeserializer<'a>,
     members: std::vec::IntoIter<(&'a str, &'a Value)>,
     current: Option<(&'a str, &'a Value)>,
 }
 
-impl<'a> ObjectAccess<'a> {
+impl<'a> JsonObjectAccess<'a> {
     fn new(parent: CoercingDeserializer<'a>, members: Vec<(&'a str, &'a Value)>) -> Self {
         Self {
             parent,
@@ -359,7 +359,7 @@ impl<'a> ObjectAccess<'a> {
     }
 }
 
-impl<'de> de::MapAccess<'de> for ObjectAccess<'_> {
+impl<'de> de::MapAccess<'de> for JsonObjectAccess<'_> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -369,7 +369,7 @@ impl<'de> de::MapAccess<'de> for ObjectAccess<'_> {
         let blanks = self.parent.blanks;
         self.current = self.members.find(|(_, value)| !blanks.has(value));
         self.current
-            .map(|(key, _)| seed.deserialize(KeyDeserializer(key)))
+            .map(|(key, _)| seed.deserialize(JsonKeyDeserializer(key)))
             .transpose()
     }
 
@@ -384,9 +384,9 @@ impl<'de> de::MapAccess<'de> for ObjectAccess<'_> {
 }
 
 /// A key of an object: text, or a number in quotes.
-struct KeyDeserializer<'a>(&'a str);
+struct JsonKeyDeserializer<'a>(&'a str);
 
-impl KeyDeserializer<'_> {
+impl JsonKeyDeserializer<'_> {
     fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = parse_integer(self.0).ok_or_else(|| {
             Error::custom(format_args!("the key {:?} is not a whole number", self.0))
@@ -395,7 +395,7 @@ impl KeyDeserializer<'_> {
     }
 }
 
-impl<'de> de::Deserializer<'de> for KeyDeserializer<'_> {
+impl<'de> de::Deserializer<'de> for JsonKeyDeserializer<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

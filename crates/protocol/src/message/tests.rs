@@ -41,7 +41,7 @@ proptest! {
         record.encode(&mut bytes).unwrap();
         prop_assert_eq!(bytes.len(), record.encoded_len());
         bytes.extend_from_slice(b"what follows");
-        let view = RecordView::parse(&bytes).unwrap();
+        let view = MessageRecordView::parse(&bytes).unwrap();
         prop_assert_eq!(view.size, record.encoded_len());
         prop_assert_eq!(view.magic, if topic.len() > 127 { MAGIC_V2 } else { MAGIC_V1 });
         prop_assert!(view.crc_ok());
@@ -63,7 +63,7 @@ proptest! {
         let mut bytes = Vec::new();
         record.encode(&mut bytes).unwrap();
         if cut < bytes.len() {
-            prop_assert!(RecordView::parse(&bytes[..cut]).is_err());
+            prop_assert!(MessageRecordView::parse(&bytes[..cut]).is_err());
         }
         let at = change.0 % bytes.len();
         bytes[at] = change.1;

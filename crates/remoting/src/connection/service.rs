@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use protocol::MAX_FRAME;
 
-use super::{Connection, RequestView};
+use super::{Connection, RemotingRequestView};
 use crate::tls::TlsContext;
 
 /// Limits of a server or a client.
@@ -63,7 +63,7 @@ pub trait RemotingService: Send + Sync + 'static {
         &self,
         connection: &Arc<Connection>,
         local: &mut Self::ConnectionState,
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     );
 

@@ -34,7 +34,7 @@ impl RemotingService for EchoService {
         &self,
         connection: &Arc<Connection>,
         _local: &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -261,7 +261,7 @@ async fn memory_follows_what_arrived_and_not_what_was_declared() {
         io,
         config: &config,
         service: &service,
-        headers: HeaderCache::default(),
+        headers: RemotingHeaderCache::default(),
         input: BytesMut::new(),
         read_size: READ_BUFFER,
         output: BytesMut::new(),

@@ -177,13 +177,13 @@ pub enum TlsSetupError {
 }
 
 /// A value, and where it was written.
-struct RawSetting {
+struct RawTlsSetting {
     key: String,
     value: String,
     from: String,
 }
 
-impl RawSetting {
+impl RawTlsSetting {
     fn invalid_value(&self, expected: &'static str) -> TlsSetupError {
         TlsSetupError::Value {
             from: self.from.clone(),
@@ -247,9 +247,9 @@ impl TlsSettings {
             path: path.to_owned(),
             source,
         })?;
-        let mut written: Vec<RawSetting> = properties
+        let mut written: Vec<RawTlsSetting> = properties
             .iter()
-            .map(|property| RawSetting {
+            .map(|property| RawTlsSetting {
                 key: property.key.clone(),
                 value: property.value.trim().to_owned(),
                 from: format!("{}:{}", path.display(), property.line),
@@ -266,7 +266,7 @@ impl TlsSettings {
             .map(|(key, _)| *key)
             .collect();
         let options = options.iter().filter(|(key, _)| !checks.contains(&&**key));
-        written.extend(options.map(|(key, value)| RawSetting {
+        written.extend(options.map(|(key, value)| RawTlsSetting {
             key: key.clone(),
             value: value.trim().to_owned(),
             from: "option -D".to_owned(),
@@ -274,7 +274,7 @@ impl TlsSettings {
         Self::of(&written)
     }
 
-    fn of(written: &[RawSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
+    fn of(written: &[RawTlsSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
         let mut settings = Self::default();
         let mut warnings = Vec::new();
         let (mut connect, mut test_mode, mut client_auth) = (None, None, None);

@@ -10,9 +10,9 @@ use tokio::net::TcpStream;
 
 /// The socket below TLS. rustls always writes a list of records, mostly with one entry. The kernel
 /// sends one record with less work than a list.
-pub(super) struct TlsTransport(pub(super) TcpStream);
+pub(super) struct TcpStreamUnderTls(pub(super) TcpStream);
 
-impl AsyncRead for TlsTransport {
+impl AsyncRead for TcpStreamUnderTls {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -22,7 +22,7 @@ impl AsyncRead for TlsTransport {
     }
 }
 
-impl AsyncWrite for TlsTransport {
+impl AsyncWrite for TcpStreamUnderTls {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -58,12 +58,12 @@ impl AsyncWrite for TlsTransport {
 /// An encrypted connection. What was written also leaves while the owner only reads, so nobody has
 /// to flush it.
 pub struct AutoFlushTlsStream {
-    stream: tokio_rustls::TlsStream<TlsTransport>,
+    stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
     unflushed: bool,
 }
 
 impl AutoFlushTlsStream {
-    pub(super) fn new(stream: tokio_rustls::TlsStream<TlsTransport>) -> Self {
+    pub(super) fn new(stream: tokio_rustls::TlsStream<TcpStreamUnderTls>) -> Self {
         Self {
             stream,
             // The last part of a handshake may not have left yet.

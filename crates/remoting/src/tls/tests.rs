@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::connection::{Connection, RequestView};
+use crate::connection::{Connection, RemotingRequestView};
 use crate::{ClientConfig, RemotingClient, RemotingService, ServerConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ impl RemotingService for TlsEchoService {
         &self,
         _: &Arc<Connection>,
         _: &mut (),
-        request: RequestView<'_>,
+        request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
         let response = RemotingCommand::response(0).with_body(request.body.to_vec());
@@ -161,7 +161,7 @@ async fn a_client_without_tls_is_told_that_it_needs_it() {
 
 #[test]
 fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
-    let (mut named, start) = (RejectionLogThrottle::default(), Instant::now());
+    let (mut named, start) = (TlsRejectionLogThrottle::default(), Instant::now());
     let address = |n: u32| IpAddr::from(n.to_be_bytes());
     assert!(named.is_due(address(1), start));
     assert!(!named.is_due(address(1), start + REJECTION_LOG_INTERVAL / 2));

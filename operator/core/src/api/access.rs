@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
         .message("host goes with NodePort or ClusterIP, and with firstPort; the other types find the addresses themselves"),
 )]
 #[serde(rename_all = "camelCase")]
-pub struct AccessSpec {
+pub struct ExternalAccessSpec {
     /// NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
     /// servers one together. HostPort: through the standard ports of the nodes on which the pods
     /// run. ClusterIP: through the addresses of the Services, if your network routes them, or
     /// through a proxy of yours, if host is set.
-    pub r#type: AccessType,
+    pub r#type: ExternalAccessType,
     /// A name or IP that leads to all nodes, or to your proxy. Default for NodePort: the node of
     /// each pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,7 +51,7 @@ pub struct AccessSpec {
 
 /// How clients outside of the Kubernetes cluster reach the pods.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AccessType {
+pub enum ExternalAccessType {
     NodePort,
     LoadBalancer,
     HostPort,

@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::rocket_cluster::RetentionPolicy;
+use super::rocket_cluster::VolumeRetentionPolicy;
 
 /// The status of a topic or consumer group, written by the operator.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -27,5 +27,5 @@ pub struct MetadataResourceStatus {
     /// What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
     /// is here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub when_deleted: Option<RetentionPolicy>,
+    pub when_deleted: Option<VolumeRetentionPolicy>,
 }

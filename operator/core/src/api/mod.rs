@@ -18,7 +18,7 @@ mod updates;
 
 use std::collections::BTreeMap;
 
-pub use access::{AccessSpec, AccessType};
+pub use access::{ExternalAccessSpec, ExternalAccessType};
 pub use backup::{BackupSpec, RestoreSpec};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -28,24 +28,24 @@ use kube::CustomResourceExt;
 pub use metadata_status::MetadataResourceStatus;
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
 pub use rocket_backup::{
-    BackupPhase, GroupBackupStatus, RocketBackup, RocketBackupSpec, RocketBackupStatus,
+    BackupPhase, BrokerGroupBackupStatus, RocketBackup, RocketBackupSpec, RocketBackupStatus,
 };
 pub use rocket_cluster::{
     BrokerSpec, ClusterMode, ConfigProperties, ImageSpec, MAX_GROUPS, MAX_NAME_LENGTH,
     MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, NetworkPolicySpec, PullPolicy,
-    RetentionPolicy, RocketCluster, RocketClusterSpec, StorageSpec,
+    RocketCluster, RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
 };
 pub use rocket_consumer_group::{RocketConsumerGroup, RocketConsumerGroupSpec};
 pub use rocket_topic::{CleanupPolicy, MessageType, RocketTopic, RocketTopicSpec, TopicPermission};
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
-pub use security::{AuthenticationSpec, SecurityMode, SecuritySpec, TlsSpec};
+pub use security::{AuthenticationSpec, SecurityEnforcementMode, SecuritySpec, TlsSpec};
 use serde_json::json;
 pub use status::{
-    BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, ReplicaRole,
-    RocketClusterStatus, WaitStatus,
+    BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
+    NameServersStatus, RocketClusterStatus,
 };
-pub use updates::{DayOfWeek, MaintenanceWindow, UpdatePolicy, UpdatesSpec};
+pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 
 /// API group of everything here.
 pub const GROUP: &str = "rocketcluster.io";

@@ -63,7 +63,7 @@ pub struct RocketBackupStatus {
     pub size: Option<String>,
     /// One row for each broker group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub broker_groups: Vec<GroupBackupStatus>,
+    pub broker_groups: Vec<BrokerGroupBackupStatus>,
     /// The condition Ready, which is true when the backup is complete. Otherwise it says what is
     /// missing.
     #[serde(default)]
@@ -83,7 +83,7 @@ pub enum BackupPhase {
 /// The backup of a broker group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct GroupBackupStatus {
+pub struct BrokerGroupBackupStatus {
     /// The broker name.
     pub name: String,
     /// The pod that made it.

@@ -16,14 +16,14 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::access::AccessSpec;
+use super::access::ExternalAccessSpec;
 use super::backup::{BackupSpec, RestoreSpec};
 use super::console::ConsoleSpec;
 use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
 use super::security::SecuritySpec;
 use super::status::RocketClusterStatus;
-use super::updates::UpdatesSpec;
+use super::updates::ClusterUpdatesSpec;
 
 /// The most broker groups. It limits the digits of a group's number in names.
 pub const MAX_GROUPS: i32 = 999;
@@ -111,7 +111,7 @@ pub struct RocketClusterSpec {
     pub labels: BTreeMap<String, String>,
     /// Access for clients outside of the Kubernetes cluster. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub access: Option<AccessSpec>,
+    pub access: Option<ExternalAccessSpec>,
     /// Web pages that show the cluster; `console: {}` is enough. Default: none. Without
     /// sign-in (`signIn`, `proxy`), whoever reaches them can read all messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -132,7 +132,7 @@ pub struct RocketClusterSpec {
     /// When this cluster takes over what a new version of the operator changes: pod settings and
     /// default images. Changes of this spec are carried out at once.
     #[serde(default)]
-    pub updates: UpdatesSpec,
+    pub updates: ClusterUpdatesSpec,
 }
 
 /// A NetworkPolicy for the pods. Other connections to them are then refused.
@@ -355,10 +355,10 @@ pub struct StorageSpec {
     pub storage_class_name: Option<String>,
     /// Whether the volumes are kept when the RocketCluster is deleted.
     #[serde(default)]
-    pub when_deleted: RetentionPolicy,
+    pub when_deleted: VolumeRetentionPolicy,
     /// Whether the volumes are kept when brokers or name servers are removed by scaling.
     #[serde(default)]
-    pub when_scaled: RetentionPolicy,
+    pub when_scaled: VolumeRetentionPolicy,
 }
 
 impl StorageSpec {
@@ -366,8 +366,8 @@ impl StorageSpec {
         Self {
             size: size.to_owned(),
             storage_class_name: None,
-            when_deleted: RetentionPolicy::default(),
-            when_scaled: RetentionPolicy::default(),
+            when_deleted: VolumeRetentionPolicy::default(),
+            when_scaled: VolumeRetentionPolicy::default(),
         }
     }
 
@@ -388,7 +388,7 @@ impl Default for StorageSpec {
 
 /// Whether volumes are kept when their pods are removed.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RetentionPolicy {
+pub enum VolumeRetentionPolicy {
     #[default]
     Retain,
     Delete,

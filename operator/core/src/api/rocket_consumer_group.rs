@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 
 use super::metadata_status::MetadataResourceStatus;
-use super::rocket_cluster::RetentionPolicy;
+use super::rocket_cluster::VolumeRetentionPolicy;
 
 /// A consumer group of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -67,5 +67,5 @@ pub struct RocketConsumerGroupSpec {
     /// Whether the group, its offsets, and its messages to be repeated are kept when this object is
     /// deleted.
     #[serde(default)]
-    pub when_deleted: RetentionPolicy,
+    pub when_deleted: VolumeRetentionPolicy,
 }

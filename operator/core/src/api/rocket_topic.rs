@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::metadata_status::MetadataResourceStatus;
-use super::rocket_cluster::RetentionPolicy;
+use super::rocket_cluster::VolumeRetentionPolicy;
 
 /// A topic of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -68,7 +68,7 @@ pub struct RocketTopicSpec {
     pub cleanup_policy: Option<CleanupPolicy>,
     /// Whether the topic and its messages are kept when this object is deleted.
     #[serde(default)]
-    pub when_deleted: RetentionPolicy,
+    pub when_deleted: VolumeRetentionPolicy,
 }
 
 /// What clients may do with a topic.

@@ -28,7 +28,7 @@ pub struct AuthenticationSpec {
     /// Enforcing (the default): brokers refuse requests without a user or without the permission.
     /// Permissive: users exist, and nothing is refused yet.
     #[serde(default = "enforcing")]
-    pub mode: SecurityMode,
+    pub mode: SecurityEnforcementMode,
     /// With another number, the brokers get a new password for their requests to each other.
     /// Clients notice nothing. Take one that you have not used yet.
     #[serde(default = "first")]
@@ -43,7 +43,7 @@ pub struct TlsSpec {
     /// Permissive (the default): clients may connect with and without TLS. Enforcing: only with
     /// TLS. The servers check each other's certificates in both.
     #[serde(default)]
-    pub mode: SecurityMode,
+    pub mode: SecurityEnforcementMode,
     /// A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator
     /// makes certificates with an authority of its own, in the Secret NAME-rocketmq-tls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -60,7 +60,7 @@ pub struct TlsSpec {
 
 /// Whether something is only possible, or required.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SecurityMode {
+pub enum SecurityEnforcementMode {
     #[default]
     Permissive,
     Enforcing,
@@ -70,6 +70,6 @@ fn first() -> i32 {
     1
 }
 
-fn enforcing() -> SecurityMode {
-    SecurityMode::Enforcing
+fn enforcing() -> SecurityEnforcementMode {
+    SecurityEnforcementMode::Enforcing
 }

@@ -33,7 +33,7 @@ pub struct RocketClusterStatus {
     pub name_servers: Option<NameServersStatus>,
     /// Addresses for clients that speak gRPC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub grpc: Option<GrpcStatus>,
+    pub grpc: Option<GrpcEndpointStatus>,
     /// One row for each broker.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<BrokerStatus>,
@@ -45,7 +45,7 @@ pub struct RocketClusterStatus {
     pub console: Option<ConsoleStatus>,
     /// What the cluster is waiting for, with the start of each wait; at most a hundred rows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub waiting: Vec<WaitStatus>,
+    pub waiting: Vec<ClusterWaitStatus>,
     /// The removal of a broker group, while one goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
@@ -115,7 +115,7 @@ pub struct NameServersStatus {
 /// Where clients that speak gRPC (5.x) connect. They find all brokers from there.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct GrpcStatus {
+pub struct GrpcEndpointStatus {
     /// `name:port`.
     pub address: String,
     /// The same for clients outside of the Kubernetes cluster. Several addresses are separated by
@@ -153,7 +153,7 @@ pub struct BrokerGroupStatus {
 /// Degraded reports it.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct WaitStatus {
+pub struct ClusterWaitStatus {
     /// The pod or the step that is waited for.
     pub r#for: String,
     /// Start of the wait.
@@ -164,7 +164,7 @@ pub struct WaitStatus {
 
 /// The role of a broker in its group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaRole {
+pub enum BrokerStatusRole {
     Master,
     Slave,
 }
@@ -179,7 +179,7 @@ pub struct BrokerStatus {
     pub pod: String,
     /// Master or slave; not set while its group has no master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<ReplicaRole>,
+    pub role: Option<BrokerStatusRole>,
     /// The broker id; 0 is the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker_id: Option<i64>,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// When a cluster takes over what a new version of the operator changes.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct UpdatesSpec {
+pub struct ClusterUpdatesSpec {
     /// Automatic (the default): one cluster after the other, in the order of namespace and name.
     /// Manual: only when the annotation rocketcluster.io/update-to has the version.
     #[serde(default)]

@@ -7,25 +7,25 @@ use super::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, BROKER_VIP_PORT, ClusterComponent,
     NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, broker_service, name_server_service, names,
 };
-use crate::api::{AccessSpec, AccessType};
+use crate::api::{ExternalAccessSpec, ExternalAccessType};
 use crate::ports::external_ports;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// The Services of name servers and brokers. With HostPort none is needed.
-pub(super) fn services(cluster: &ValidatedCluster) -> Vec<Service> {
+pub(super) fn services(cluster: &ValidatedClusterSpec) -> Vec<Service> {
     let Some(access) = &cluster.access else {
         return Vec::new();
     };
     let kind = match access.r#type {
-        AccessType::NodePort => "NodePort",
-        AccessType::LoadBalancer => "LoadBalancer",
-        AccessType::ClusterIP if access.host.is_some() => "ClusterIP",
-        AccessType::ClusterIP | AccessType::HostPort => return Vec::new(),
+        ExternalAccessType::NodePort => "NodePort",
+        ExternalAccessType::LoadBalancer => "LoadBalancer",
+        ExternalAccessType::ClusterIP if access.host.is_some() => "ClusterIP",
+        ExternalAccessType::ClusterIP | ExternalAccessType::HostPort => return Vec::new(),
     };
     // A number for the node is only written where users choose the ports.
     let first = access
         .first_port
-        .filter(|_| access.r#type == AccessType::NodePort);
+        .filter(|_| access.r#type == ExternalAccessType::NodePort);
     let port = |name: &str, port: i32, target: i32, node_port: Option<i32>| ServicePort {
         name: Some(name.to_owned()),
         port,
@@ -79,7 +79,7 @@ pub(super) fn services(cluster: &ValidatedCluster) -> Vec<Service> {
 fn derive_service(
     own: Service,
     kind: &str,
-    access: &AccessSpec,
+    access: &ExternalAccessSpec,
     ports: Vec<ServicePort>,
 ) -> Service {
     let mut service = own;
@@ -103,7 +103,7 @@ fn derive_service(
 
 /// The ports of a container that are also ports of its node.
 pub(super) fn host_port(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
     port: i32,
 ) -> Option<i32> {
@@ -115,5 +115,5 @@ pub(super) fn host_port(
         }
         ClusterComponent::Console => false,
     };
-    (access.r#type == AccessType::HostPort && open).then_some(port)
+    (access.r#type == ExternalAccessType::HostPort && open).then_some(port)
 }

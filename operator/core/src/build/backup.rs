@@ -10,7 +10,7 @@ use super::pod::{container_security, pod_name, requests};
 use super::{BACKUP_PORT, CLAIM, DATA_DIR, STORE_DIR, meta, names};
 use crate::api::ClusterMode;
 use crate::names::{BACKUP, RESTORE};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// Where the init container has [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
@@ -20,7 +20,7 @@ pub const GROUPS_KEY: &str = "groups";
 /// Name of the sidecar's port.
 const PORT_NAME: &str = "backup";
 
-pub(super) fn sidecar(cluster: &ValidatedCluster) -> Option<Container> {
+pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
     let (image, spec) = cluster.broker.backup.as_ref()?;
     let mut args = vec![
         "create".to_owned(),
@@ -46,7 +46,7 @@ pub(super) fn sidecar(cluster: &ValidatedCluster) -> Option<Container> {
     Some(container)
 }
 
-pub(super) fn init_container(cluster: &ValidatedCluster) -> Option<Container> {
+pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container> {
     let (image, spec) = cluster.broker.restore.as_ref()?;
     let namespace = spec.namespace.as_ref().unwrap_or(&cluster.namespace);
     let mut args = vec![
@@ -94,7 +94,7 @@ pub(super) fn init_container(cluster: &ValidatedCluster) -> Option<Container> {
 /// The ConfigMap that tells the init containers how many groups begin with a backup, and later that
 /// the cluster has begun. If the volume of a master is lost then, its slaves have newer messages
 /// than the backup. The pod template must not change for this, or all brokers would restart.
-pub(super) fn restore_config_map(cluster: &ValidatedCluster) -> Option<ConfigMap> {
+pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<ConfigMap> {
     cluster.broker.restore.as_ref()?;
     let done = (RESTORED_KEY.to_owned(), String::new());
     let groups = (GROUPS_KEY.to_owned(), cluster.broker.groups.to_string());
@@ -115,7 +115,7 @@ pub(super) fn restore_config_map(cluster: &ValidatedCluster) -> Option<ConfigMap
 }
 
 /// The volume with this ConfigMap.
-pub(super) fn volume(cluster: &ValidatedCluster) -> Option<Volume> {
+pub(super) fn volume(cluster: &ValidatedClusterSpec) -> Option<Volume> {
     cluster.broker.restore.as_ref().map(|_| Volume {
         name: RESTORE.to_owned(),
         config_map: Some(ConfigMapVolumeSource {
@@ -128,7 +128,7 @@ pub(super) fn volume(cluster: &ValidatedCluster) -> Option<Volume> {
 }
 
 fn container(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     name: &str,
     image: &str,
     args: Vec<String>,

@@ -10,12 +10,12 @@ use super::{
     BROKER_RAFT_PORT, DATA_DIR, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT,
     STORE_DIR, configured_role, names,
 };
-use crate::api::{ClusterMode, ReplicaRole};
+use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::keys;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// `namesrv.conf` of every name server of a cluster.
-pub fn name_server_conf(cluster: &ValidatedCluster) -> String {
+pub fn name_server_conf(cluster: &ValidatedClusterSpec) -> String {
     let mut pairs = vec![
         ("listenPort".to_owned(), NAME_SERVER_PORT.to_string()),
         ("httpPort".to_owned(), NAME_SERVER_HTTP_PORT.to_string()),
@@ -53,7 +53,7 @@ const DELETE_TOPIC_WITH_REGISTRATION: &str = "deleteTopicWithBrokerRegistration"
 const DYNAMIC_LINE: &str = "\n# dynamic\n";
 
 /// `broker.conf` of one broker.
-pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> String {
+pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> String {
     let name_servers =
         names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
     let own_service = names::service_host(
@@ -68,9 +68,9 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
     match configured_role(cluster.mode, ordinal) {
         Some(role) => {
             let in_file = match (role, cluster.mode) {
-                (ReplicaRole::Slave, _) => "SLAVE",
-                (ReplicaRole::Master, ClusterMode::MasterSlaveSync) => "SYNC_MASTER",
-                (ReplicaRole::Master, _) => "ASYNC_MASTER",
+                (BrokerStatusRole::Slave, _) => "SLAVE",
+                (BrokerStatusRole::Master, ClusterMode::MasterSlaveSync) => "SYNC_MASTER",
+                (BrokerStatusRole::Master, _) => "ASYNC_MASTER",
             };
             pairs.push(("brokerId".to_owned(), ordinal.to_string()));
             pairs.push(("brokerRole".to_owned(), in_file.to_owned()));
@@ -103,7 +103,7 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
     if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }
-    if configured_role(cluster.mode, ordinal) == Some(ReplicaRole::Slave) {
+    if configured_role(cluster.mode, ordinal) == Some(BrokerStatusRole::Slave) {
         let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
         pairs.push((
             "haMasterAddress".to_owned(),
@@ -131,7 +131,7 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
 }
 
 /// The keys that can be changed in a running broker, with the values that this one should have.
-pub fn broker_dynamic(cluster: &ValidatedCluster, pod: &str) -> BTreeMap<String, String> {
+pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<String, String> {
     let mut dynamic: BTreeMap<String, String> = cluster
         .broker
         .config
@@ -161,7 +161,7 @@ const SLAVE_READ: &str = "slaveReadEnable";
 
 /// The first members of a group. Later members are added and removed by requests to the leader, so
 /// a change of this list causes no restart.
-fn peers(cluster: &ValidatedCluster, group: i32) -> String {
+fn peers(cluster: &ValidatedClusterSpec, group: i32) -> String {
     let size = cluster.broker.replicas_per_group;
     let peers: Vec<String> = (0..size.max(cluster.broker.replicas(group)))
         .map(|ordinal| {
@@ -176,7 +176,7 @@ fn peers(cluster: &ValidatedCluster, group: i32) -> String {
 }
 
 /// The `host:port` at which the other members of a dledger group reach this one.
-pub fn raft_address(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> String {
+pub fn raft_address(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> String {
     let host = names::broker_pod_host(&cluster.name, &cluster.namespace, group, ordinal);
     format!("{host}:{BROKER_RAFT_PORT}")
 }

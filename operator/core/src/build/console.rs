@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::{CONSOLE_PORT, ClusterComponent, NAME_SERVER_PORT, meta, names, pod, ports, selector};
 use crate::api;
-use crate::validate::{ValidatedCluster, ValidatedConsole};
+use crate::validate::{ValidatedClusterSpec, ValidatedConsoleSpec};
 
 /// Seconds that the console has for its stop; it only closes connections.
 const GRACE_SECONDS: i64 = 10;
@@ -19,7 +19,7 @@ const GRACE_SECONDS: i64 = 10;
 pub(super) const PORT_NAME: &str = "console";
 
 /// Adds the objects of the console.
-pub(super) fn add(cluster: &ValidatedCluster, objects: &mut super::ClusterObjects) {
+pub(super) fn add(cluster: &ValidatedClusterSpec, objects: &mut super::DesiredKubeObjects) {
     let Some(console) = &cluster.console else {
         return;
     };
@@ -31,7 +31,7 @@ pub(super) fn add(cluster: &ValidatedCluster, objects: &mut super::ClusterObject
         .extend(ingress.map(|spec| ingress_of(cluster, spec)));
 }
 
-fn deployment(cluster: &ValidatedCluster, console: &ValidatedConsole) -> Deployment {
+fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> Deployment {
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::Console,
@@ -72,7 +72,7 @@ fn deployment(cluster: &ValidatedCluster, console: &ValidatedConsole) -> Deploym
     }
 }
 
-fn arguments(cluster: &ValidatedCluster, console: &ValidatedConsole) -> Vec<String> {
+fn arguments(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> Vec<String> {
     let servers = names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
     let mut arguments = vec![
         format!("--namesrv={servers}:{NAME_SERVER_PORT}"),
@@ -101,7 +101,7 @@ fn base_path(ingress: &api::ConsoleIngressSpec) -> &str {
     ingress.path.trim_end_matches('/')
 }
 
-fn service(cluster: &ValidatedCluster) -> Service {
+fn service(cluster: &ValidatedClusterSpec) -> Service {
     Service {
         metadata: meta(
             cluster,
@@ -123,7 +123,7 @@ fn service(cluster: &ValidatedCluster) -> Service {
     }
 }
 
-fn ingress_of(cluster: &ValidatedCluster, spec: &api::ConsoleIngressSpec) -> Ingress {
+fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) -> Ingress {
     let name = names::console(&cluster.name);
     let mut metadata = meta(cluster, name.clone(), Some(ClusterComponent::Console), None);
     metadata.annotations = Some(spec.annotations.clone()).filter(|all| !all.is_empty());
@@ -167,8 +167,8 @@ fn ingress_of(cluster: &ValidatedCluster, spec: &api::ConsoleIngressSpec) -> Ing
 /// The address of the console within the Kubernetes cluster, and that of its Ingress if it has a
 /// host.
 pub(crate) fn addresses(
-    cluster: &ValidatedCluster,
-    console: &ValidatedConsole,
+    cluster: &ValidatedClusterSpec,
+    console: &ValidatedConsoleSpec,
 ) -> (String, Option<String>) {
     let host = names::service_host(&names::console(&cluster.name), &cluster.namespace);
     let path = console.ingress.as_ref().map(base_path).unwrap_or_default();

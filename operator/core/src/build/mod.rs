@@ -1,5 +1,5 @@
-//! Builds every Kubernetes object of a cluster from a [`ValidatedCluster`] alone. The same input
-//! gives the same objects, byte for byte.
+//! Builds every Kubernetes object of a cluster from a [`ValidatedClusterSpec`] alone. The same
+//! input gives the same objects, byte for byte.
 //!
 //! Four fields of an existing StatefulSet cannot be changed, so they are fixed here:
 //! `podManagementPolicy: Parallel`, the service name, the selector labels, and the name `data` of
@@ -35,10 +35,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
 
-use crate::api::{AccessType, ClusterMode, GROUP, ReplicaRole, VERSION};
+use crate::api::{BrokerStatusRole, ClusterMode, ExternalAccessType, GROUP, VERSION};
 use crate::names;
 pub use crate::names::{BACKUP, RESTORE, TLS_VOLUMES};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;
@@ -137,7 +137,7 @@ impl ClusterComponent {
 
 /// All objects of a cluster, in the order in which they are applied.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClusterObjects {
+pub struct DesiredKubeObjects {
     pub service_accounts: Vec<ServiceAccount>,
     pub config_maps: Vec<ConfigMap>,
     pub services: Vec<Service>,
@@ -151,7 +151,7 @@ pub struct ClusterObjects {
     pub ingresses: Vec<Ingress>,
 }
 
-impl ClusterObjects {
+impl DesiredKubeObjects {
     /// The configuration file with which a pod should run.
     pub fn config_of(&self, pod: &str) -> Option<&str> {
         let key = format!("{pod}.conf");
@@ -163,8 +163,8 @@ impl ClusterObjects {
 }
 
 /// Builds all objects of a cluster.
-pub fn build(cluster: &ValidatedCluster) -> ClusterObjects {
-    let mut objects = ClusterObjects {
+pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
+    let mut objects = DesiredKubeObjects {
         service_accounts: service_accounts(cluster),
         config_maps: vec![name_server_config_map(cluster)],
         services: vec![
@@ -244,11 +244,11 @@ pub(crate) fn annotate_origin(
 }
 
 /// The role of a broker by its ordinal; `None` in a dledger group, whose master is elected.
-pub fn configured_role(mode: ClusterMode, ordinal: i32) -> Option<ReplicaRole> {
+pub fn configured_role(mode: ClusterMode, ordinal: i32) -> Option<BrokerStatusRole> {
     match (mode, ordinal) {
         (ClusterMode::DLedger, _) => None,
-        (_, 0) => Some(ReplicaRole::Master),
-        _ => Some(ReplicaRole::Slave),
+        (_, 0) => Some(BrokerStatusRole::Master),
+        _ => Some(BrokerStatusRole::Slave),
     }
 }
 
@@ -262,7 +262,7 @@ pub(crate) fn replication_port(mode: ClusterMode) -> (&'static str, i32) {
 
 /// Labels with the cluster and the purpose of an object.
 pub fn labels(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     component: Option<ClusterComponent>,
     group: Option<i32>,
 ) -> BTreeMap<String, String> {
@@ -305,7 +305,7 @@ pub fn selector(
 /// Name, namespace, labels and owner of an object. Kubernetes deletes it together with its
 /// RocketCluster.
 fn meta(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     name: String,
     component: Option<ClusterComponent>,
     group: Option<i32>,
@@ -330,7 +330,7 @@ fn meta(
     }
 }
 
-fn service_accounts(cluster: &ValidatedCluster) -> Vec<ServiceAccount> {
+fn service_accounts(cluster: &ValidatedClusterSpec) -> Vec<ServiceAccount> {
     let console = cluster.console.as_ref().map(|console| &console.pod);
     let mut pods = [&cluster.broker.pod, &cluster.name_server.pod]
         .into_iter()
@@ -346,7 +346,7 @@ fn service_accounts(cluster: &ValidatedCluster) -> Vec<ServiceAccount> {
 }
 
 fn config_map(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     name: String,
     component: ClusterComponent,
     group: Option<i32>,
@@ -368,7 +368,7 @@ fn config_map(
     }
 }
 
-fn name_server_config_map(cluster: &ValidatedCluster) -> ConfigMap {
+fn name_server_config_map(cluster: &ValidatedClusterSpec) -> ConfigMap {
     let files = (0..cluster.name_server.replicas)
         .map(|ordinal| {
             (
@@ -386,7 +386,7 @@ fn name_server_config_map(cluster: &ValidatedCluster) -> ConfigMap {
     )
 }
 
-fn broker_config_map(cluster: &ValidatedCluster, group: i32) -> ConfigMap {
+fn broker_config_map(cluster: &ValidatedClusterSpec, group: i32) -> ConfigMap {
     let files = (0..cluster.broker.replicas(group))
         .map(|ordinal| {
             (
@@ -407,7 +407,7 @@ fn broker_config_map(cluster: &ValidatedCluster, group: i32) -> ConfigMap {
 }
 
 /// The keys that are set in running brokers of a group.
-pub(crate) fn dynamic_keys(cluster: &ValidatedCluster, group: i32) -> BTreeSet<String> {
+pub(crate) fn dynamic_keys(cluster: &ValidatedClusterSpec, group: i32) -> BTreeSet<String> {
     let pods = 0..cluster.broker.replicas(group);
     pods.map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
         .flat_map(|pod| broker_dynamic(cluster, &pod).into_keys())
@@ -439,7 +439,7 @@ fn ports(ports: &[(&str, i32)]) -> Vec<ServicePort> {
 }
 
 /// The Service for clients, whose name never changes.
-fn name_server_service(cluster: &ValidatedCluster) -> Service {
+fn name_server_service(cluster: &ValidatedClusterSpec) -> Service {
     Service {
         metadata: meta(
             cluster,
@@ -463,7 +463,7 @@ fn name_server_service(cluster: &ValidatedCluster) -> Service {
 
 /// The Service for brokers. It also contains name servers that are not ready, because a new name
 /// server is ready only when brokers have registered.
-fn name_server_nodes_service(cluster: &ValidatedCluster) -> Service {
+fn name_server_nodes_service(cluster: &ValidatedClusterSpec) -> Service {
     Service {
         metadata: meta(
             cluster,
@@ -491,7 +491,7 @@ fn name_server_nodes_service(cluster: &ValidatedCluster) -> Service {
 }
 
 /// The headless Service of a group: DNS names of its pods, for replication.
-fn broker_group_service(cluster: &ValidatedCluster, group: i32) -> Service {
+fn broker_group_service(cluster: &ValidatedClusterSpec, group: i32) -> Service {
     Service {
         metadata: meta(
             cluster,
@@ -522,7 +522,7 @@ fn broker_group_service(cluster: &ValidatedCluster, group: i32) -> Service {
 /// The Service of one broker. Its ClusterIP is the broker's address and stays the same when the pod
 /// restarts or moves. It also contains a pod that is not ready: clients want exactly this broker,
 /// and a broker that is stopping still serves pulls.
-fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Service {
+fn broker_service(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Service {
     let mut open = vec![
         ("remoting", BROKER_PORT),
         ("fast", BROKER_VIP_PORT),
@@ -532,7 +532,7 @@ fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Servi
     if cluster
         .access
         .as_ref()
-        .is_some_and(|access| access.r#type == AccessType::ClusterIP)
+        .is_some_and(|access| access.r#type == ExternalAccessType::ClusterIP)
     {
         open.push(("grpc-external", BROKER_GRPC_EXTERNAL_PORT));
     }
@@ -560,7 +560,7 @@ fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Servi
 /// ready and counts as missing. So two of three dledger members always run with the whole log, and
 /// a master's node is not drained before its slave can serve the consumers.
 fn disruption_budget(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     name: String,
     component: ClusterComponent,
     group: Option<i32>,

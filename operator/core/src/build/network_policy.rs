@@ -14,14 +14,14 @@ use super::{
     BROKER_VIP_PORT, CONSOLE_PORT, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT,
     NAME_SERVER_PORT, meta, names, selector,
 };
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// The label with which Kubernetes marks every namespace.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
 /// Admits clients, the other pods of the cluster, the operator, and readers of metrics. Probes come
 /// from the node, which every policy admits.
-pub(super) fn build(cluster: &ValidatedCluster) -> Option<NetworkPolicy> {
+pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
     if !cluster.network_policy.enabled {
         return None;
     }

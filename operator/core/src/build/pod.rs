@@ -18,13 +18,13 @@ use super::{
     security, selector,
 };
 use crate::api::{self, AntiAffinity};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
 
 pub(super) struct PodTemplateParams<'a> {
-    pub(super) cluster: &'a ValidatedCluster,
+    pub(super) cluster: &'a ValidatedClusterSpec,
     pub(super) component: ClusterComponent,
     pub(super) group: Option<i32>,
     /// The ConfigMap with the files of a server, which also has a volume. The console has neither.

@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::{ClusterComponent, names};
-use crate::api::SecurityMode;
+use crate::api::SecurityEnforcementMode;
 use crate::names::{EXTRA_CA_VOLUME, TLS_VOLUME};
 use crate::security::{
     BROKERS_USER, CA_CERTIFICATE, CERTIFICATE, INITIAL_USER, PASSWORD, PRIVATE_KEY, USERNAME,
 };
-use crate::validate::{PasswordRotation, TlsSettings, ValidatedCluster};
+use crate::validate::{PasswordRotation, ValidatedClusterSpec, ValidatedTlsSpec};
 
 /// Paths of the volumes with certificates in a pod.
 const TLS_DIR: &str = "/etc/rocketmq-tls";
@@ -32,7 +32,7 @@ const ENV_ACCEPTED_CREDENTIALS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATI
 
 /// The certificates that a pod gets. A read-only console needs none while servers also accept
 /// connections without TLS.
-fn tls(cluster: &ValidatedCluster, component: ClusterComponent) -> Option<&TlsSettings> {
+fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&ValidatedTlsSpec> {
     let tls = cluster.security.tls.as_ref();
     tls.filter(|tls| {
         component != ClusterComponent::Console
@@ -42,7 +42,7 @@ fn tls(cluster: &ValidatedCluster, component: ClusterComponent) -> Option<&TlsSe
 }
 
 /// Name servers that check their peers accept changes only from clients with a certificate.
-fn console_allows_changes(cluster: &ValidatedCluster) -> bool {
+fn console_allows_changes(cluster: &ValidatedClusterSpec) -> bool {
     cluster
         .console
         .as_ref()
@@ -50,7 +50,7 @@ fn console_allows_changes(cluster: &ValidatedCluster) -> bool {
 }
 
 /// The options of a server.
-pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
+pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     let Some(tls) = &cluster.security.tls else {
         return Vec::new();
     };
@@ -88,7 +88,10 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
 }
 
 /// The variables with users, and for the console also with the place of the certificates.
-pub(super) fn environment(cluster: &ValidatedCluster, component: ClusterComponent) -> Vec<EnvVar> {
+pub(super) fn environment(
+    cluster: &ValidatedClusterSpec,
+    component: ClusterComponent,
+) -> Vec<EnvVar> {
     // The names follow from those of the keys, as in `config::properties::environment_name`.
     let pairs: &[(&str, &str)] = match (cluster.security.authentication, component) {
         (None, _) | (_, ClusterComponent::NameServer) => &[],
@@ -126,7 +129,7 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: ClusterComponen
         ));
     }
     if component == ClusterComponent::Broker
-        && cluster.security.authentication == Some(SecurityMode::Enforcing)
+        && cluster.security.authentication == Some(SecurityEnforcementMode::Enforcing)
     {
         variables.extend(ENFORCE_AUTH_ENV.map(|name| EnvVar {
             name: name.to_owned(),
@@ -152,7 +155,7 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: ClusterComponen
 }
 
 /// The secret with which the operator signs its requests to the sidecars for backups.
-pub(super) fn operator_secret_env(cluster: &ValidatedCluster) -> Option<EnvVar> {
+pub(super) fn operator_secret_env(cluster: &ValidatedClusterSpec) -> Option<EnvVar> {
     let has_users = cluster.security.authentication.is_some();
     has_users.then(|| {
         from_secret(
@@ -165,7 +168,7 @@ pub(super) fn operator_secret_env(cluster: &ValidatedCluster) -> Option<EnvVar> 
 }
 
 /// `number` is that of the password, see [`crate::security`].
-fn from_secret(cluster: &ValidatedCluster, number: i32, variable: &str, key: &str) -> EnvVar {
+fn from_secret(cluster: &ValidatedClusterSpec, number: i32, variable: &str, key: &str) -> EnvVar {
     EnvVar {
         name: variable.to_owned(),
         value: None,
@@ -182,7 +185,7 @@ fn from_secret(cluster: &ValidatedCluster, number: i32, variable: &str, key: &st
 
 /// The volumes with certificates, each with its mount.
 pub(super) fn volumes(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> impl Iterator<Item = (Volume, VolumeMount)> {
     // The console has no business with the servers' key, unless it has to show a certificate
@@ -247,7 +250,7 @@ pub fn password_rotation_of(pod: &PodSpec) -> Option<PasswordRotation> {
 }
 
 /// The certificates with which a server's pod was made.
-pub fn tls_of(pod: &PodSpec) -> Option<TlsSettings> {
+pub fn tls_of(pod: &PodSpec) -> Option<ValidatedTlsSpec> {
     let secret_of = |name: &str| {
         let volume = pod
             .volumes
@@ -262,14 +265,14 @@ pub fn tls_of(pod: &PodSpec) -> Option<TlsSettings> {
             .flat_map(|c| c.args.iter().flatten())
             .any(|argument| argument == option)
     };
-    Some(TlsSettings {
+    Some(ValidatedTlsSpec {
         secret: secret_of(TLS_VOLUME)?,
         extra_ca: secret_of(EXTRA_CA_VOLUME),
         checks: has(VERIFY_PEERS),
         mode: if has(ENFORCING) {
-            SecurityMode::Enforcing
+            SecurityEnforcementMode::Enforcing
         } else {
-            SecurityMode::Permissive
+            SecurityEnforcementMode::Permissive
         },
     })
 }

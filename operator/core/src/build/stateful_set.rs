@@ -18,8 +18,8 @@ use super::{
     NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, meta, names, pod, replication_port, security,
     selector,
 };
-use crate::api::{RetentionPolicy, StorageSpec};
-use crate::validate::{GroupCloseReason, ValidatedCluster};
+use crate::api::{StorageSpec, VolumeRetentionPolicy};
+use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// Seconds that a name server has for its stop; it only closes connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
@@ -27,7 +27,7 @@ const NAME_SERVER_GRACE_SECONDS: i64 = 30;
 /// none arrive, unregisters, and flushes.
 const BROKER_GRACE_EXTRA_SECONDS: i64 = 60;
 
-pub(super) fn name_server(cluster: &ValidatedCluster) -> StatefulSet {
+pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
     let spec = &cluster.name_server;
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
@@ -65,7 +65,7 @@ pub(super) fn name_server(cluster: &ValidatedCluster) -> StatefulSet {
     )
 }
 
-pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
+pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet {
     let spec = &cluster.broker;
     let mut ports = vec![
         ("remoting", BROKER_PORT),
@@ -95,7 +95,7 @@ pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
     });
     let closed = spec.closed.get(&group);
     let mut storage = spec.storage.clone();
-    if closed == Some(&GroupCloseReason::Leaving) {
+    if closed == Some(&BrokerGroupCloseReason::Leaving) {
         // The StatefulSet will be deleted, but for the user this is scaling.
         storage.when_deleted = storage.when_scaled;
     }
@@ -116,7 +116,7 @@ pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
 }
 
 /// Each pod has its own file.
-fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
+fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     let file = format!("{CONFIG_DIR}/$(POD_NAME).conf");
     let mut arguments = vec!["-c".to_owned(), file];
     arguments.extend(security::arguments(cluster));
@@ -124,7 +124,7 @@ fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
 }
 
 fn stateful_set(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
     group: Option<i32>,
     service: &str,
@@ -165,10 +165,10 @@ fn stateful_set(
     }
 }
 
-fn retention(retention: RetentionPolicy) -> String {
+fn retention(retention: VolumeRetentionPolicy) -> String {
     match retention {
-        RetentionPolicy::Retain => "Retain",
-        RetentionPolicy::Delete => "Delete",
+        VolumeRetentionPolicy::Retain => "Retain",
+        VolumeRetentionPolicy::Delete => "Delete",
     }
     .to_owned()
 }

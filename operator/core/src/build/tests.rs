@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 use super::*;
 use crate::fixtures::cluster;
 
-fn built(spec: Value) -> ClusterObjects {
+fn built(spec: Value) -> DesiredKubeObjects {
     build(&cluster(spec))
 }
 
-fn metas(objects: &ClusterObjects) -> Vec<(&'static str, &ObjectMeta)> {
+fn metas(objects: &DesiredKubeObjects) -> Vec<(&'static str, &ObjectMeta)> {
     fn of<K: Resource>(
         list: &[K],
         meta: fn(&K) -> &ObjectMeta,
@@ -28,7 +28,7 @@ fn metas(objects: &ClusterObjects) -> Vec<(&'static str, &ObjectMeta)> {
     .concat()
 }
 
-fn names_of(objects: &ClusterObjects) -> Vec<String> {
+fn names_of(objects: &DesiredKubeObjects) -> Vec<String> {
     let named =
         |(kind, meta): (&str, &ObjectMeta)| format!("{kind} {}", meta.name.clone().unwrap());
     metas(objects).into_iter().map(named).collect()
@@ -140,7 +140,7 @@ fn the_files_of_a_master_and_its_slave() {
         master.replace("ASYNC_MASTER", "SYNC_MASTER")
     );
     assert_eq!(sync.config_of("demo-broker-1-1").unwrap(), slave);
-    let specs = |objects: &ClusterObjects| -> Vec<_> {
+    let specs = |objects: &DesiredKubeObjects| -> Vec<_> {
         objects
             .stateful_sets
             .iter()
@@ -275,7 +275,7 @@ fn modes_that_change_into_each_other_share_their_pod_template() {
 fn more_members_restart_nobody() {
     let three = built(json!({"mode": "dledger"}));
     let five = built(json!({"mode": "dledger", "broker": {"replicasPerGroup": 5}}));
-    let hash = |objects: &ClusterObjects| {
+    let hash = |objects: &DesiredKubeObjects| {
         config_hash(objects.config_of("demo-broker-0-1").unwrap().as_bytes())
     };
     assert_eq!(hash(&three), hash(&five));
@@ -555,7 +555,7 @@ fn brokers_of_a_new_cluster_begin_with_a_backup() {
     let restore = json!({"from": "s3://backups/shop", "cluster": "old", "at": "2026-01-31T12:00:00Z", "secretName": "s3"});
     let of = |mode: &str| built(json!({"mode": mode, "broker": {"restore": restore, "groups": 3}}));
     let objects = of("2m-2s-sync");
-    let init = |objects: &ClusterObjects, set: usize| {
+    let init = |objects: &DesiredKubeObjects, set: usize| {
         let spec = objects.stateful_sets[set].spec.as_ref().unwrap();
         let pod = spec.template.spec.as_ref().unwrap();
         serde_json::to_value(&pod.init_containers).unwrap()
@@ -637,13 +637,13 @@ fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
 fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     let with = |console: Value| built(json!({"mode": "multi-master", "console": console}));
     let without = names_of(&built(json!({"mode": "multi-master"})));
-    let new = |objects: &ClusterObjects| -> Vec<String> {
+    let new = |objects: &DesiredKubeObjects| -> Vec<String> {
         names_of(objects)
             .into_iter()
             .filter(|name| !without.contains(name))
             .collect()
     };
-    let container = |objects: &ClusterObjects| {
+    let container = |objects: &DesiredKubeObjects| {
         let spec = serde_json::to_value(&objects.deployments[0].spec).unwrap();
         spec["template"]["spec"]["containers"][0].clone()
     };

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BrokerConfigUpdate, ObservedCluster, desired_pods};
 use crate::build::{
-    ANNOTATION_DYNAMIC_KEYS, ClusterComponent, ClusterObjects, broker_dynamic, dynamic_keys,
+    ANNOTATION_DYNAMIC_KEYS, ClusterComponent, DesiredKubeObjects, broker_dynamic, dynamic_keys,
     set_dynamic_keys,
 };
 use crate::keys;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// The values to set, for the brokers that answer. A key that was removed from the spec is set to
 /// its default once. Keys that were never in the spec belong to the user and are not touched.
@@ -16,8 +16,8 @@ use crate::validate::ValidatedCluster;
 /// The group's ConfigMap lists the keys that were set, until they are set back. So this also works
 /// after a restart of the operator.
 pub(super) fn configure(
-    cluster: &ValidatedCluster,
-    objects: &mut ClusterObjects,
+    cluster: &ValidatedClusterSpec,
+    objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
 ) -> Vec<BrokerConfigUpdate> {
     let mut told = Vec::new();

@@ -1,11 +1,11 @@
 //! The observed state of a broker group: which broker accepts sends, and how far the others are
 //! behind.
 
-use super::{ObservedCluster, ObservedPod, RaftMemberStatus, ReplicationStatus};
-use crate::api::{ClusterMode, ReplicaRole};
+use super::{ObservedCluster, ObservedPod, ObservedRaftMember, ReplicationStatus};
+use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::configured_role;
 use crate::names;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// A broker counts as caught up if it is at most this many bytes behind its master. This is the
 /// broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB) plus the same again, because the
@@ -15,11 +15,11 @@ pub const MAX_LAG_BYTES: i64 = 16 << 20;
 
 /// One broker of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaState {
+pub struct ObservedReplica {
     pub pod: String,
     pub ordinal: i32,
     /// `None` while a dledger group has no leader, or if the pod does not answer.
-    pub role: Option<ReplicaRole>,
+    pub role: Option<BrokerStatusRole>,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
     /// Bytes behind its master, if both ends are known; 0 for the master itself.
@@ -33,22 +33,22 @@ pub struct ReplicaState {
 
 /// A broker group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BrokerGroupState {
+pub struct ObservedBrokerGroup {
     pub group: i32,
     /// `brokerName`.
     pub name: String,
-    pub brokers: Vec<ReplicaState>,
+    pub brokers: Vec<ObservedReplica>,
     /// The broker that accepts sends.
     pub master: Option<String>,
     /// The end of the part of the log that consumers can read, on the master.
     pub commit_offset: Option<i64>,
     /// The report of the leader, in a dledger group.
-    pub elected: Option<RaftGroupState>,
+    pub elected: Option<ObservedRaftGroup>,
 }
 
 /// The members of a dledger group that has a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftGroupState {
+pub struct ObservedRaftGroup {
     pub leader_id: String,
     pub term: i64,
     pub commit_index: i64,
@@ -60,7 +60,7 @@ pub struct RaftGroupState {
     pub active: Vec<String>,
 }
 
-impl RaftGroupState {
+impl ObservedRaftGroup {
     /// The number of voters that are a majority.
     pub fn quorum(voters: usize) -> usize {
         voters / 2 + 1
@@ -80,9 +80,9 @@ impl RaftGroupState {
     }
 }
 
-impl BrokerGroupState {
+impl ObservedBrokerGroup {
     /// The state of one group, looking only at the pods that are currently wanted.
-    pub fn observe(cluster: &ValidatedCluster, observed: &ObservedCluster, group: i32) -> Self {
+    pub fn observe(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> Self {
         let name = names::broker_name(&cluster.broker.name_prefix, group);
         let pods: Vec<(i32, Option<&ObservedPod>)> = (0..cluster.broker.replicas(group))
             .map(|ordinal| {
@@ -104,19 +104,23 @@ impl BrokerGroupState {
     }
 
     /// One of its brokers.
-    pub fn broker(&self, ordinal: i32) -> Option<&ReplicaState> {
+    pub fn broker(&self, ordinal: i32) -> Option<&ObservedReplica> {
         self.brokers.iter().find(|b| b.ordinal == ordinal)
     }
 
-    fn replica_state(&self, cluster: &ValidatedCluster, ordinal: i32) -> ReplicaState {
-        ReplicaState {
+    fn replica_state(&self, cluster: &ValidatedClusterSpec, ordinal: i32) -> ObservedReplica {
+        ObservedReplica {
             pod: names::broker_pod(&cluster.name, self.group, ordinal),
             ordinal,
-            ..ReplicaState::default()
+            ..ObservedReplica::default()
         }
     }
 
-    fn observe_slaves(&mut self, cluster: &ValidatedCluster, pods: &[(i32, Option<&ObservedPod>)]) {
+    fn observe_slaves(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        pods: &[(i32, Option<&ObservedPod>)],
+    ) {
         let replication = |pod: Option<&ObservedPod>| {
             let server = pod.and_then(|pod| pod.server.as_ref());
             server.map_or(ReplicationStatus::Unknown, |server| {
@@ -131,7 +135,7 @@ impl BrokerGroupState {
             broker.role = configured_role(cluster.mode, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             match (&master, broker.role) {
-                (ReplicationStatus::Master { .. }, Some(ReplicaRole::Master)) => {
+                (ReplicationStatus::Master { .. }, Some(BrokerStatusRole::Master)) => {
                     broker.lag_bytes = Some(0);
                     broker.in_sync = Some(true);
                 }
@@ -163,17 +167,17 @@ impl BrokerGroupState {
 
     fn observe_members(
         &mut self,
-        cluster: &ValidatedCluster,
+        cluster: &ValidatedClusterSpec,
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
-        let member = |pod: Option<&ObservedPod>| -> Option<RaftMemberStatus> {
+        let member = |pod: Option<&ObservedPod>| -> Option<ObservedRaftMember> {
             match &pod?.server.as_ref()?.replication {
                 ReplicationStatus::Member(member) => Some(member.clone()),
                 _ => None,
             }
         };
         // Two members may both believe that they are leader. The one with the later term is right.
-        let leader: Option<RaftMemberStatus> = pods
+        let leader: Option<ObservedRaftMember> = pods
             .iter()
             .filter_map(|(_, pod)| member(*pod))
             .filter(|member| member.leads)
@@ -187,9 +191,9 @@ impl BrokerGroupState {
                 let leads = leader.id == id;
                 let peer = leader.peers.iter().find(|peer| peer.id == id);
                 broker.role = own.is_some().then_some(if leads {
-                    ReplicaRole::Master
+                    BrokerStatusRole::Master
                 } else {
-                    ReplicaRole::Slave
+                    BrokerStatusRole::Slave
                 });
                 broker.lag_bytes = peer.map(|peer| if leads { 0 } else { peer.lag_bytes });
                 broker.in_sync = Some(peer.is_some_and(|peer| leads || peer.caught_up()));
@@ -202,7 +206,7 @@ impl BrokerGroupState {
         }
         let Some(leader) = leader else { return };
         self.commit_offset = Some(leader.commit_offset);
-        let ids = |wanted: &dyn Fn(&super::RaftPeerStatus) -> bool| -> Vec<String> {
+        let ids = |wanted: &dyn Fn(&super::ObservedRaftPeer) -> bool| -> Vec<String> {
             leader
                 .peers
                 .iter()
@@ -210,7 +214,7 @@ impl BrokerGroupState {
                 .map(|peer| peer.id.clone())
                 .collect()
         };
-        self.elected = Some(RaftGroupState {
+        self.elected = Some(ObservedRaftGroup {
             members: ids(&|_| true),
             voters: ids(&|peer| peer.voter),
             active: ids(&|peer| peer.voter && (peer.id == leader.id || peer.caught_up())),

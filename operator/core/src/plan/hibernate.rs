@@ -4,12 +4,12 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 
 use super::ObservedCluster;
-use crate::build::{ANNOTATION_SIZE, ClusterObjects};
+use crate::build::{ANNOTATION_SIZE, DesiredKubeObjects};
 use crate::names;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// Keeps the size of each group, because a change of it needs running brokers.
-pub(super) fn keep_sizes(cluster: &mut ValidatedCluster, observed: &ObservedCluster) {
+pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) {
     for group in 0..cluster.broker.groups {
         let set = names::broker_group(&cluster.name, group);
         if let Some(size) = observed.replicas_of(&set) {
@@ -20,7 +20,7 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedCluster, observed: &ObservedClus
 
 /// Lets every StatefulSet stop its pods. Kubernetes would delete the volumes with them if
 /// `whenScaled` were `Delete`.
-pub(super) fn stop_all(objects: &mut ClusterObjects) {
+pub(super) fn stop_all(objects: &mut DesiredKubeObjects) {
     for set in &mut objects.stateful_sets {
         let Some(spec) = &mut set.spec else { continue };
         let size = spec.replicas.replace(0).unwrap_or(0);

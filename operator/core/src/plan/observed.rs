@@ -10,10 +10,10 @@ use protocol::body::UnreadMessages;
 
 use super::group::MAX_LAG_BYTES;
 use super::hibernate;
-use super::scaling::BrokerInventory;
+use super::scaling::BrokerMetadataInventory;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
-use crate::validate::{PasswordRotation, TlsSettings};
+use crate::validate::{PasswordRotation, ValidatedTlsSpec};
 
 /// What the operator has observed of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -105,24 +105,24 @@ pub struct ObservedPod {
     /// container that crashes.
     pub trouble: Option<String>,
     /// A user wants this pod to be restarted.
-    pub restart: Option<RestartRequest>,
+    pub restart: Option<PodRestartUrgency>,
     /// Rolling restarts do not wait for this pod.
     pub ignored: bool,
     /// A user wants this broker to get an empty volume and to copy everything again.
     pub rebuild: bool,
     /// The certificates that it was made with.
-    pub tls: Option<TlsSettings>,
+    pub tls: Option<ValidatedTlsSpec>,
     /// Whether its broker refuses requests without a user.
     pub enforces_users: bool,
     /// As whom its broker signs its requests.
     pub signs: Option<PasswordRotation>,
     /// The report of its process; `None` if it did not answer.
-    pub server: Option<ServerReport>,
+    pub server: Option<ObservedServerStatus>,
 }
 
 /// How a user wants a pod to be restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestartRequest {
+pub enum PodRestartUrgency {
     /// When the checks of a rolling restart allow it.
     InTurn,
     /// At once, without any check.
@@ -132,7 +132,7 @@ pub enum RestartRequest {
 /// What a name server or broker reports about itself, and what the name servers report about the
 /// broker.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ServerReport {
+pub struct ObservedServerStatus {
     /// Hash of the file with which it started.
     pub config_hash: Option<String>,
     pub version: Option<String>,
@@ -149,7 +149,7 @@ pub struct ServerReport {
     pub values: BTreeMap<String, String>,
     pub replication: ReplicationStatus,
     /// On a master, if it was asked ([`super::scaling::required_reports`]).
-    pub inventory: Option<Arc<BrokerInventory>>,
+    pub inventory: Option<Arc<BrokerMetadataInventory>>,
     /// On a master, if it was asked.
     pub unread: Option<UnreadMessages>,
     /// The order topics of a name server, if it was asked.
@@ -173,7 +173,7 @@ pub enum ReplicationStatus {
         end: i64,
     },
     /// It is a member of a dledger group.
-    Member(RaftMemberStatus),
+    Member(ObservedRaftMember),
 }
 
 /// A slave, as its master reports it.
@@ -185,7 +185,7 @@ pub struct ObservedSlave {
 
 /// What a member of a dledger group reports about the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftMemberStatus {
+pub struct ObservedRaftMember {
     /// `dLegerSelfId`.
     pub id: String,
     pub leads: bool,
@@ -193,12 +193,12 @@ pub struct RaftMemberStatus {
     pub commit_index: i64,
     pub applied_index: i64,
     pub commit_offset: i64,
-    pub peers: Vec<RaftPeerStatus>,
+    pub peers: Vec<ObservedRaftPeer>,
 }
 
 /// Another member of a dledger group, as the leader reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftPeerStatus {
+pub struct ObservedRaftPeer {
     pub id: String,
     pub lag_bytes: i64,
     pub voter: bool,
@@ -208,7 +208,7 @@ pub struct RaftPeerStatus {
     pub recovered: bool,
 }
 
-impl RaftPeerStatus {
+impl ObservedRaftPeer {
     pub(super) fn caught_up(&self) -> bool {
         self.active && self.recovered && self.lag_bytes <= MAX_LAG_BYTES
     }

@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use super::scaling::{MasterInventories, masters};
+use super::scaling::{MasterMetadataInventories, masters};
 use super::{ObservedCluster, PodRestart};
 use crate::api::ClusterMode;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// One of so many groups may be without one of its brokers.
 const GROUPS_PER_BROKER_RESTART: i32 = 2;
@@ -18,11 +18,11 @@ const GROUPS_PER_BROKER_RESTART: i32 = 2;
 const GROUPS_PER_MASTER_RESTART: i32 = 4;
 
 /// How many groups may be without one of their brokers in a planned restart.
-pub(crate) fn max_unavailable_groups(cluster: &ValidatedCluster) -> usize {
+pub(crate) fn max_unavailable_groups(cluster: &ValidatedClusterSpec) -> usize {
     fraction_of_groups(cluster, GROUPS_PER_BROKER_RESTART)
 }
 
-fn fraction_of_groups(cluster: &ValidatedCluster, groups: i32) -> usize {
+fn fraction_of_groups(cluster: &ValidatedClusterSpec, groups: i32) -> usize {
     usize::try_from(cluster.broker.groups / groups).map_or(1, |most| most.max(1))
 }
 
@@ -35,7 +35,7 @@ pub(super) struct RestartCandidate {
 
 /// Whether a healthy master and a healthy slave already run with the new settings.
 #[derive(Clone, Copy, Default)]
-pub(super) struct CanaryStatus {
+pub(super) struct RestartCanaryStatus {
     pub(super) master: bool,
     pub(super) slave: bool,
 }
@@ -43,10 +43,10 @@ pub(super) struct CanaryStatus {
 /// Chooses the brokers that restart now: always the first candidate, and others that may go with
 /// it. Each group has one candidate at most.
 pub(super) fn choose(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     candidates: Vec<RestartCandidate>,
-    proven: CanaryStatus,
+    proven: RestartCanaryStatus,
 ) -> Vec<PodRestart> {
     let (most, most_masters) = (
         max_unavailable_groups(cluster),
@@ -95,7 +95,7 @@ struct TopicAvailability<'a> {
 }
 
 impl<'a> TopicAvailability<'a> {
-    fn of(cluster: &ValidatedCluster, known: &'a MasterInventories) -> Self {
+    fn of(cluster: &ValidatedClusterSpec, known: &'a MasterMetadataInventories) -> Self {
         let broker = &cluster.broker;
         let open = known.iter().filter(|(group, (pod, _))| {
             !broker.closed.contains_key(group) && !broker.fenced.contains(pod)

@@ -7,34 +7,34 @@
 
 use std::collections::BTreeSet;
 
-use super::group::BrokerGroupState;
+use super::group::ObservedBrokerGroup;
 use super::{
-    DesiredPod, ObservedCluster, ObservedPod, PodAvailability, PodRestart, RejectedChange,
+    DesiredPod, ObservedCluster, ObservedPod, PodAvailability, PodRestart, RejectedSpecChange,
     RollingRestartPlan, check_healthy, desired_pods, quorum_blocker, target_revision,
 };
-use crate::api::ReplicaRole;
+use crate::api::BrokerStatusRole;
 use crate::build::{ANNOTATION_REBUILD, ClusterComponent};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// Reason of a condition: a broker keeps its volume although a user asked for an empty one.
 pub const REBUILD_REFUSED: &str = "RebuildRefused";
 
 /// The decisions about all requests.
 #[derive(Default)]
-pub(super) struct RebuildPlan {
+pub(super) struct ReplicaRebuildPlan {
     /// The pod to remove with its volume, if one may be removed now.
     pub(super) next: Option<PodRestart>,
-    pub(super) refusals: Vec<RejectedChange>,
+    pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
 /// Decides about all requests. `resizes` says which change of sizes goes on.
 pub(super) fn decide(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     roll: &RollingRestartPlan,
     resizes: Option<&str>,
-) -> RebuildPlan {
-    let mut rebuilds = RebuildPlan::default();
+) -> ReplicaRebuildPlan {
+    let mut rebuilds = ReplicaRebuildPlan::default();
     let asked = |pod: &&ObservedPod| pod.rebuild && !pod.terminating;
     let asked: BTreeSet<&str> = observed
         .pods
@@ -55,7 +55,7 @@ pub(super) fn decide(
             .or_else(|| rolling_restart_blocker(roll, &wanted.pod));
         if let Some(why) = why {
             let name = &wanted.pod;
-            rebuilds.refusals.push(RejectedChange {
+            rebuilds.refusals.push(RejectedSpecChange {
                 reason: REBUILD_REFUSED,
                 message: format!(
                     "{name} keeps its volume: {why}. The operator looks at this again until `kubectl annotate pod {name} {ANNOTATION_REBUILD}-`"
@@ -87,7 +87,7 @@ fn rolling_restart_blocker(roll: &RollingRestartPlan, pod: &str) -> Option<Strin
 
 /// Why the volume may not be deleted now, if it may not.
 fn rebuild_blocker(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     all: &[DesiredPod],
     wanted: &DesiredPod,
@@ -96,13 +96,13 @@ fn rebuild_blocker(
     if wanted.component == ClusterComponent::NameServer {
         return Some("a name server copies nothing from others".to_owned());
     }
-    let group = BrokerGroupState::observe(cluster, observed, wanted.group);
+    let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
     let name = &group.name;
     if group.brokers.len() < 2 {
         return Some(format!("it has the only copy of the messages of {name}"));
     }
     let standing = group.broker(wanted.ordinal);
-    if standing.is_some_and(|broker| broker.role == Some(ReplicaRole::Master)) {
+    if standing.is_some_and(|broker| broker.role == Some(BrokerStatusRole::Master)) {
         return Some(match group.elected {
             Some(_) => format!(
                 "it is the leader of {name}; `kubectl rocket drain {}` hands the leadership over",
@@ -127,7 +127,7 @@ fn rebuild_blocker(
             continue;
         }
         let of_other = (other.component == ClusterComponent::Broker)
-            .then(|| BrokerGroupState::observe(cluster, observed, other.group));
+            .then(|| ObservedBrokerGroup::observe(cluster, observed, other.group));
         // Brokers that are not ready need not wait for each other, for example after a disk with
         // several volumes was lost.
         match check_healthy(observed, other, of_other.as_ref()) {

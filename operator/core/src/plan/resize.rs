@@ -8,30 +8,31 @@
 //! next change. Before a member is stopped, it transfers its leadership and the leader removes it
 //! from the group. A member that lost its volume stays a member; it catches up by itself.
 
-use super::group::{BrokerGroupState, RaftGroupState, describe_lag};
+use super::group::{ObservedBrokerGroup, ObservedRaftGroup, describe_lag};
 use super::update::build_effective;
 use super::{
-    MembershipChange, MembershipStep, ObservedCluster, RejectedChange, outdated, target_revision,
+    ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RejectedSpecChange, outdated,
+    target_revision,
 };
 use crate::api::ClusterMode;
 use crate::build::raft_address;
 use crate::names;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// The decisions about sizes.
 #[derive(Default)]
-pub(super) struct ResizePlan {
-    pub(super) step: Option<MembershipStep>,
+pub(super) struct BrokerGroupResizePlan {
+    pub(super) step: Option<PlannedMembershipStep>,
     pub(super) waiting: Option<String>,
-    pub(super) refusals: Vec<RejectedChange>,
+    pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
 /// Decides how many brokers every group has for now, and stores that in `cluster`.
 pub(super) fn plan_resize(
-    cluster: &mut ValidatedCluster,
+    cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
-) -> ResizePlan {
-    let mut staged = ResizePlan::default();
+) -> BrokerGroupResizePlan {
+    let mut staged = BrokerGroupResizePlan::default();
     let wanted = cluster.broker.replicas_per_group;
     for group in 0..cluster.broker.groups {
         let Some(live) = observed.replicas_of(&names::broker_group(&cluster.name, group)) else {
@@ -47,10 +48,10 @@ pub(super) fn plan_resize(
             }
             live
         } else {
-            let sizing = GroupResizer {
+            let sizing = BrokerGroupResizer {
                 cluster,
                 observed,
-                seen: BrokerGroupState::observe(cluster, observed, group),
+                seen: ObservedBrokerGroup::observe(cluster, observed, group),
                 live,
             };
             if elects {
@@ -68,13 +69,13 @@ pub(super) fn plan_resize(
     staged
 }
 
-fn wait(staged: &mut ResizePlan, why: String) {
+fn wait(staged: &mut BrokerGroupResizePlan, why: String) {
     staged.waiting.get_or_insert(why);
 }
 
 /// The pod that a StatefulSet no longer wants, while it still exists.
 fn surplus_pod(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
     live: i32,
@@ -85,22 +86,22 @@ fn surplus_pod(
 }
 
 /// A group that has not yet the requested size, or a dledger group.
-struct GroupResizer<'a> {
-    cluster: &'a ValidatedCluster,
+struct BrokerGroupResizer<'a> {
+    cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
-    seen: BrokerGroupState,
+    seen: ObservedBrokerGroup,
     /// The number of pods that should exist now.
     live: i32,
 }
 
-impl GroupResizer<'_> {
+impl BrokerGroupResizer<'_> {
     fn pod(&self, ordinal: i32) -> String {
         names::broker_pod(&self.cluster.name, self.seen.group, ordinal)
     }
 
     /// Removes one slave if it is not needed any more. Returns the number of pods that should exist
     /// now.
-    fn scale_in_slaves(&self, staged: &mut ResizePlan) -> i32 {
+    fn scale_in_slaves(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
         match self.slave_removal_blocker() {
             Some(why) => {
                 wait(
@@ -136,7 +137,7 @@ impl GroupResizer<'_> {
 
     /// Takes one step towards the requested members. Returns the number of pods that should exist
     /// now.
-    fn members(&self, staged: &mut ResizePlan) -> i32 {
+    fn members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
         let (seen, live) = (&self.seen, self.live);
         let wanted = self.cluster.broker.replicas_per_group;
         let Some(elected) = &seen.elected else {
@@ -151,8 +152,8 @@ impl GroupResizer<'_> {
         if staged.step.is_some() {
             return live;
         }
-        let step = |change: MembershipChange, why: String| {
-            seen.master.clone().map(|leader| MembershipStep {
+        let step = |change: PlannedMembershipChange, why: String| {
+            seen.master.clone().map(|leader| PlannedMembershipStep {
                 group: seen.name.clone(),
                 leader,
                 change,
@@ -174,7 +175,7 @@ impl GroupResizer<'_> {
                 .is_some_and(|pod| pod.server.is_some() && !pod.terminating);
             if !is_member && responses {
                 staged.step = step(
-                    MembershipChange::Add {
+                    PlannedMembershipChange::Add {
                         address: raft_address(self.cluster, seen.group, ordinal),
                         id,
                     },
@@ -210,7 +211,7 @@ impl GroupResizer<'_> {
             && let Some(heir) = elected.active.iter().find(|id| !fenced(id))
         {
             staged.step = step(
-                MembershipChange::Transfer { to: heir.clone() },
+                PlannedMembershipChange::Transfer { to: heir.clone() },
                 format!("{} is fenced", elected.leader_id),
             );
             return live;
@@ -238,12 +239,12 @@ impl GroupResizer<'_> {
                     .cloned()
                     .unwrap_or_default();
                 staged.step = step(
-                    MembershipChange::Transfer { to: heir },
+                    PlannedMembershipChange::Transfer { to: heir },
                     format!("{id} of {} is the leader and will be removed", seen.name),
                 );
             } else {
                 staged.step = step(
-                    MembershipChange::Remove { id: id.clone() },
+                    PlannedMembershipChange::Remove { id: id.clone() },
                     format!("{wanted} members are asked for"),
                 );
             }
@@ -258,9 +259,13 @@ impl GroupResizer<'_> {
 }
 
 /// Why a member cannot be removed: too few of the others are up and caught up.
-fn quorum_violation(name: &str, elected: &RaftGroupState, id: &str) -> Option<RejectedChange> {
+fn quorum_violation(
+    name: &str,
+    elected: &ObservedRaftGroup,
+    id: &str,
+) -> Option<RejectedSpecChange> {
     let (left, needed) = elected.quorum_after_removal(id);
-    (left < needed).then(|| RejectedChange {
+    (left < needed).then(|| RejectedSpecChange {
         reason: QUORUM_AT_RISK,
         message: format!(
             "{id} of {name} is not removed: {left} of the {} other members are up and caught up, and {needed} are needed",

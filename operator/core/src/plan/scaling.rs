@@ -23,12 +23,12 @@ use std::sync::Arc;
 
 use protocol::body::{TopicConfig, UnreadMessages};
 
-use self::lost::{LostGroupEntry, MIN_ABSENCE_SECONDS};
+use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use super::{ObservedCluster, parallel_restart};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::build::{ANNOTATION_CLOSED, PERM_READ_ONLY, PERMISSION};
 use crate::names;
-use crate::validate::{GroupCloseReason, ValidatedCluster};
+use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// Clients ask for routes every 30 s. If no message has arrived for this long, they all know that
 /// the group is closed.
@@ -36,7 +36,7 @@ pub const QUIET_MS: i64 = 60_000;
 
 /// The topics and consumer groups of a broker, without the topics that every broker makes itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BrokerInventory {
+pub struct BrokerMetadataInventory {
     pub topics: BTreeMap<String, TopicSummary>,
     pub consumer_groups: BTreeSet<String>,
 }
@@ -67,9 +67,9 @@ impl From<&TopicConfig> for TopicSummary {
 
 /// The unread messages that keep a broker from being removed.
 #[derive(Clone, Debug, PartialEq)]
-pub struct BlockingBacklog(pub(crate) UnreadMessages);
+pub struct ScaleInBlockingBacklog(pub(crate) UnreadMessages);
 
-impl BlockingBacklog {
+impl ScaleInBlockingBacklog {
     fn new(mut unread: UnreadMessages, ignored: &ScaleInSpec) -> Self {
         unread
             .groups
@@ -99,8 +99,8 @@ impl BlockingBacklog {
 
 /// What to ask the brokers, in addition to their usual reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RequiredReports {
-    /// Every master's [`BrokerInventory`], and the order topics of the name servers.
+pub struct RequiredScalingReports {
+    /// Every master's [`BrokerMetadataInventory`], and the order topics of the name servers.
     pub inventory: bool,
     /// [`UnreadMessages`] of the master of this group.
     pub unread: Option<i32>,
@@ -108,16 +108,19 @@ pub struct RequiredReports {
 
 /// Which of these reports the next plan needs. They can be long, so they are read only while groups
 /// come or go, or while brokers of several groups restart together.
-pub fn required_reports(cluster: &ValidatedCluster, observed: &ObservedCluster) -> RequiredReports {
+pub fn required_reports(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> RequiredScalingReports {
     if cluster.hibernated || cluster.paused {
-        return RequiredReports::default();
+        return RequiredScalingReports::default();
     }
     let there = existing_group_count(observed);
     let leaves = there > cluster.broker.groups;
     let is_closed = observed
         .groups()
         .any(|group| recorded_close_reason(cluster, observed, group).is_some());
-    RequiredReports {
+    RequiredScalingReports {
         inventory: leaves
             || is_closed
             || !cluster.broker.rebalance_topics.is_empty()
@@ -128,7 +131,7 @@ pub fn required_reports(cluster: &ValidatedCluster, observed: &ObservedCluster) 
 
 /// Topics and consumer groups that a broker gets as another one has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MetadataCopy {
+pub struct PlannedMetadataCopy {
     /// The pods of the two masters.
     pub from: String,
     pub to: String,
@@ -143,7 +146,7 @@ pub struct ScaleInProgress {
     pub group: String,
     pub step: ScaleInStep,
     /// What its master still has, if it told that.
-    pub left: Option<BlockingBacklog>,
+    pub left: Option<ScaleInBlockingBacklog>,
     /// Which answer is missing.
     pub waiting: Option<String>,
     /// What the user can do if it stays missing.
@@ -153,7 +156,7 @@ pub struct ScaleInProgress {
 /// What to do now so that groups can come and go.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ScalingPlan {
-    pub copies: Vec<MetadataCopy>,
+    pub copies: Vec<PlannedMetadataCopy>,
     /// Order topics to set in the name servers: each lists its queues as `broker-0:4;broker-1:4`.
     pub orders: BTreeMap<String, String>,
     pub scale_in: Option<ScaleInProgress>,
@@ -179,19 +182,19 @@ fn existing_group_count(observed: &ObservedCluster) -> i32 {
 
 /// Why a group takes no messages, as its StatefulSet notes it.
 fn recorded_close_reason(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
-) -> Option<GroupCloseReason> {
+) -> Option<BrokerGroupCloseReason> {
     let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
     let note = set.metadata.annotations.as_ref()?.get(ANNOTATION_CLOSED)?;
-    GroupCloseReason::from_text(note)
+    BrokerGroupCloseReason::from_text(note)
 }
 
 /// Decides which groups exist now and which of them are closed, and stores that in `cluster`. If
 /// nothing may be done, everything stays as it is.
 pub(super) fn scale(
-    cluster: &mut ValidatedCluster,
+    cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
     acts: bool,
 ) -> ScalingPlan {
@@ -222,9 +225,12 @@ pub(super) fn scale(
 }
 
 /// The master of each group that has told its topics.
-pub(super) type MasterInventories = BTreeMap<i32, (String, Arc<BrokerInventory>)>;
+pub(super) type MasterMetadataInventories = BTreeMap<i32, (String, Arc<BrokerMetadataInventory>)>;
 
-pub(super) fn masters(cluster: &ValidatedCluster, observed: &ObservedCluster) -> MasterInventories {
+pub(super) fn masters(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> MasterMetadataInventories {
     let of_group = |group: i32| {
         let pods = (0..MAX_REPLICAS_PER_GROUP)
             .map(|ordinal| names::broker_pod(&cluster.name, group, ordinal));
@@ -239,10 +245,10 @@ pub(super) fn masters(cluster: &ValidatedCluster, observed: &ObservedCluster) ->
 }
 
 struct ScalingPlanner<'a> {
-    cluster: &'a mut ValidatedCluster,
+    cluster: &'a mut ValidatedClusterSpec,
     observed: &'a ObservedCluster,
     wanted: i32,
-    known: MasterInventories,
+    known: MasterMetadataInventories,
     scaling: ScalingPlan,
 }
 
@@ -251,7 +257,7 @@ impl ScalingPlanner<'_> {
         names::broker_name(&self.cluster.broker.name_prefix, group)
     }
 
-    fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerInventory>), String> {
+    fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerMetadataInventory>), String> {
         self.known
             .get(&group)
             .cloned()
@@ -263,7 +269,7 @@ impl ScalingPlanner<'_> {
     fn masters_of(
         &self,
         groups: impl Iterator<Item = i32>,
-    ) -> Result<Vec<(i32, String, Arc<BrokerInventory>)>, String> {
+    ) -> Result<Vec<(i32, String, Arc<BrokerMetadataInventory>)>, String> {
         let mut all = Vec::new();
         for group in groups {
             match self.master_of(group) {
@@ -286,7 +292,7 @@ impl ScalingPlanner<'_> {
     fn reopen_groups(&mut self) {
         let wanted = self.wanted;
         let closed = &mut self.cluster.broker.closed;
-        closed.retain(|group, why| *group >= wanted || *why == GroupCloseReason::Joining);
+        closed.retain(|group, why| *group >= wanted || *why == BrokerGroupCloseReason::Joining);
     }
 
     fn join(&mut self) {
@@ -294,7 +300,7 @@ impl ScalingPlanner<'_> {
         let established: Vec<i32> = there
             .iter()
             .filter(|group| {
-                self.cluster.broker.closed.get(group) != Some(&GroupCloseReason::Joining)
+                self.cluster.broker.closed.get(group) != Some(&BrokerGroupCloseReason::Joining)
             })
             .copied()
             .collect();
@@ -305,11 +311,11 @@ impl ScalingPlanner<'_> {
                     self.cluster
                         .broker
                         .closed
-                        .insert(group, GroupCloseReason::Joining);
+                        .insert(group, BrokerGroupCloseReason::Joining);
                 }
                 continue;
             }
-            if self.cluster.broker.closed.get(&group) != Some(&GroupCloseReason::Joining) {
+            if self.cluster.broker.closed.get(&group) != Some(&BrokerGroupCloseReason::Joining) {
                 continue;
             }
             let others = self.masters_of(established.iter().copied());
@@ -342,9 +348,9 @@ impl ScalingPlanner<'_> {
     fn missing_metadata(
         &self,
         to: &str,
-        own: &BrokerInventory,
-        others: &[(i32, String, Arc<BrokerInventory>)],
-    ) -> Vec<MetadataCopy> {
+        own: &BrokerMetadataInventory,
+        others: &[(i32, String, Arc<BrokerMetadataInventory>)],
+    ) -> Vec<PlannedMetadataCopy> {
         let may_spread = |name: &String, topic: &TopicSummary| {
             !topic.ordered || self.cluster.broker.rebalance_topics.contains(name)
         };
@@ -356,7 +362,7 @@ impl ScalingPlanner<'_> {
                 .topics
                 .iter()
                 .filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
-            let copy = MetadataCopy {
+            let copy = PlannedMetadataCopy {
                 from: from.clone(),
                 to: to.to_owned(),
                 topics: new.map(|(name, _)| name.clone()).collect(),
@@ -385,17 +391,17 @@ impl ScalingPlanner<'_> {
             return;
         };
         for topic in topics {
-            let has = |inventory: &BrokerInventory| inventory.topics.contains_key(&topic);
+            let has = |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
             let Some((_, from, _)) = all.iter().find(|(.., inventory)| has(inventory)) else {
                 continue;
             };
             let lacking = all.iter().filter(|(.., inventory)| !has(inventory));
-            let copies: Vec<MetadataCopy> = lacking
-                .map(|(_, to, _)| MetadataCopy {
+            let copies: Vec<PlannedMetadataCopy> = lacking
+                .map(|(_, to, _)| PlannedMetadataCopy {
                     from: from.clone(),
                     to: to.clone(),
                     topics: BTreeSet::from([topic.clone()]),
-                    ..MetadataCopy::default()
+                    ..PlannedMetadataCopy::default()
                 })
                 .collect();
             if copies.is_empty() {
@@ -412,7 +418,7 @@ impl ScalingPlanner<'_> {
         &mut self,
         topic: &str,
         leaving: Option<&str>,
-        groups: &[(i32, String, Arc<BrokerInventory>)],
+        groups: &[(i32, String, Arc<BrokerMetadataInventory>)],
     ) {
         let lists = self
             .observed
@@ -445,7 +451,7 @@ impl ScalingPlanner<'_> {
             }
         });
         let is_closed = recorded_close_reason(self.cluster, self.observed, group)
-            == Some(GroupCloseReason::Leaving);
+            == Some(BrokerGroupCloseReason::Leaving);
         let mut scale_in = ScaleInProgress {
             group: name.clone(),
             step: if is_closed {
@@ -462,7 +468,7 @@ impl ScalingPlanner<'_> {
         let is_gone = absent_since.is_some_and(|since| {
             self.observed.now.duration_since(since).as_secs() >= MIN_ABSENCE_SECONDS
         });
-        if is_gone && entry == LostGroupEntry::Current {
+        if is_gone && entry == LostBrokerGroupEntry::Current {
             if is_closed {
                 self.remove(group, &mut scale_in);
             } else {
@@ -470,7 +476,7 @@ impl ScalingPlanner<'_> {
                 self.cluster
                     .broker
                     .closed
-                    .insert(group, GroupCloseReason::Leaving);
+                    .insert(group, BrokerGroupCloseReason::Leaving);
                 scale_in.step = ScaleInStep::Removing;
             }
             self.scaling.scale_in = Some(scale_in);
@@ -480,7 +486,7 @@ impl ScalingPlanner<'_> {
             Ok(told) => told,
             Err(why) => {
                 scale_in.waiting = Some(match absent_since.map(|_| entry) {
-                    Some(LostGroupEntry::Current) => format!(
+                    Some(LostBrokerGroupEntry::Current) => format!(
                         "{why}; it is given up after {} minutes without a master",
                         MIN_ABSENCE_SECONDS / 60
                     ),
@@ -511,7 +517,7 @@ impl ScalingPlanner<'_> {
             self.cluster
                 .broker
                 .closed
-                .insert(group, GroupCloseReason::Leaving);
+                .insert(group, BrokerGroupCloseReason::Leaving);
             scale_in.step = ScaleInStep::Draining;
         }
         if is_closed {
@@ -522,7 +528,7 @@ impl ScalingPlanner<'_> {
                 ));
             }
             let open = self.writable_broker(group);
-            let is_empty = |left: &BlockingBacklog| left.is_quiet() && left.messages() == 0;
+            let is_empty = |left: &ScaleInBlockingBacklog| left.is_quiet() && left.messages() == 0;
             let is_done = ready && scale_in.left.as_ref().is_some_and(is_empty);
             if let Some(open) = open {
                 scale_in.waiting = Some(format!("{open} still takes messages"));
@@ -555,11 +561,14 @@ impl ScalingPlanner<'_> {
             .map(|pod| pod.name.clone())
     }
 
-    fn remaining_backlog(&self, group: i32) -> Option<BlockingBacklog> {
+    fn remaining_backlog(&self, group: i32) -> Option<ScaleInBlockingBacklog> {
         let (master, _) = self.known.get(&group)?;
         let server = self.observed.pod(master)?.server.as_ref()?;
         let unread = server.unread.clone()?;
-        Some(BlockingBacklog::new(unread, &self.cluster.broker.scale_in))
+        Some(ScaleInBlockingBacklog::new(
+            unread,
+            &self.cluster.broker.scale_in,
+        ))
     }
 }
 
@@ -567,10 +576,10 @@ impl ScalingPlanner<'_> {
 /// leaves.
 fn metadata_to_migrate(
     from: &str,
-    own: &BrokerInventory,
-    stay: &[(i32, String, Arc<BrokerInventory>)],
-) -> Vec<MetadataCopy> {
-    let queues = |name: &str, inventory: &BrokerInventory| {
+    own: &BrokerMetadataInventory,
+    stay: &[(i32, String, Arc<BrokerMetadataInventory>)],
+) -> Vec<PlannedMetadataCopy> {
+    let queues = |name: &str, inventory: &BrokerMetadataInventory| {
         let topic = inventory.topics.get(name);
         topic.map(|topic| topic.write_queues)
     };
@@ -588,7 +597,7 @@ fn metadata_to_migrate(
             let fewer = topics.iter().filter(|(name, topic)| {
                 queues(name, inventory).is_none_or(|q| q < topic.write_queues)
             });
-            MetadataCopy {
+            PlannedMetadataCopy {
                 from: from.to_owned(),
                 to: to.clone(),
                 topics: fewer.map(|(name, _)| (*name).clone()).collect(),

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use config::properties::config_hash;
 
 use super::{ObservedCluster, ObservedPod};
-use crate::api::SecurityMode;
-use crate::validate::{PasswordRotation, SecuritySettings, TlsSettings, ValidatedCluster};
+use crate::api::SecurityEnforcementMode;
+use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
 
 impl PasswordRotation {
     /// The next step to this number: first all brokers know both, then they sign with the new one,
@@ -43,7 +43,7 @@ impl PasswordRotation {
     }
 }
 
-impl TlsSettings {
+impl ValidatedTlsSpec {
     /// Whether the server accepts peers with the certificate of this Secret.
     fn accepts(&self, secret: &str) -> bool {
         !self.checks || self.secret == secret || self.extra_ca.as_deref() == Some(secret)
@@ -55,7 +55,7 @@ impl TlsSettings {
             secret: self.secret.clone(),
             extra_ca: None,
             checks: false,
-            mode: SecurityMode::Permissive,
+            mode: SecurityEnforcementMode::Permissive,
         }
     }
 
@@ -95,14 +95,14 @@ impl TlsSettings {
 
 /// What the servers should use for now, on the way to what the spec asks for.
 pub fn effective_security(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> SecuritySettings {
     let wanted = &cluster.security;
-    let tls = TlsSettings::step_towards(wanted.tls.as_ref(), &observed.pods);
+    let tls = ValidatedTlsSpec::step_towards(wanted.tls.as_ref(), &observed.pods);
     // Until no broker refuses requests without a user, all servers and the operator need theirs.
     let enforced = observed.pods.iter().any(|pod| pod.enforces_users);
-    let passing = enforced.then_some(SecurityMode::Permissive);
+    let passing = enforced.then_some(SecurityEnforcementMode::Permissive);
     let last = observed.pods.iter().find_map(|pod| pod.signs);
     let signs = match (wanted.authentication, passing, last) {
         (Some(_), ..) => PasswordRotation::step_towards(wanted.signs.with, &observed.pods),
@@ -118,7 +118,10 @@ pub fn effective_security(
 }
 
 /// Lets a cluster have what its servers should use for now.
-pub(crate) fn apply_effective_security(cluster: &mut ValidatedCluster, observed: &ObservedCluster) {
+pub(crate) fn apply_effective_security(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) {
     let now = effective_security(cluster, observed);
     if now == cluster.security {
         return;
@@ -146,19 +149,19 @@ mod tests {
     use crate::plan::plan;
 
     /// Lets all pods restart with what the plan asks for. Returns it.
-    fn roll(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> String {
+    fn roll(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> String {
         let next = plan(cluster, observed).cluster;
         *observed = healthy(&next);
         text(next.security.tls)
     }
 
-    fn text(tls: Option<TlsSettings>) -> String {
+    fn text(tls: Option<ValidatedTlsSpec>) -> String {
         tls.map_or("none".to_owned(), |tls| {
             format!("{} {} {:?}", tls.secret, tls.checks, tls.mode)
         })
     }
 
-    fn with(tls: Value) -> ValidatedCluster {
+    fn with(tls: Value) -> ValidatedClusterSpec {
         cluster(json!({"mode": "2m-2s-async", "security": {"tls": tls}}))
     }
 
@@ -194,7 +197,7 @@ mod tests {
     /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each,
     /// all servers must enforce TLS, check their peers and accept each other.
     fn restart_pods(
-        cluster: &ValidatedCluster,
+        cluster: &ValidatedClusterSpec,
         observed: &mut ObservedCluster,
         limit: usize,
     ) -> usize {
@@ -206,7 +209,7 @@ mod tests {
                 return restarts;
             };
             pod.tls = next;
-            let all: Vec<&TlsSettings> = observed
+            let all: Vec<&ValidatedTlsSpec> = observed
                 .pods
                 .iter()
                 .map(|pod| pod.tls.as_ref().unwrap())
@@ -253,7 +256,7 @@ mod tests {
         let strict = cluster(json!({"mode": "2m-2s-async", "security": {"authentication": {}}}));
         let plain = cluster(json!({"mode": "2m-2s-async"}));
         let mut observed = healthy(&strict);
-        for expected in [Some(SecurityMode::Permissive), None, None] {
+        for expected in [Some(SecurityEnforcementMode::Permissive), None, None] {
             let next = plan(&plain, &observed).cluster;
             assert_eq!(next.security.authentication, expected);
             assert_eq!(next.asked.name_server, plain.asked.name_server);

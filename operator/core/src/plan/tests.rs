@@ -6,7 +6,7 @@ use super::*;
 use crate::build::build;
 use crate::fixtures::{cluster, healthy};
 
-fn multi_master() -> ValidatedCluster {
+fn multi_master() -> ValidatedClusterSpec {
     cluster(json!({"mode": "multi-master"}))
 }
 
@@ -298,7 +298,7 @@ fn volumes_keep_the_size_they_have() {
 }
 
 /// A healthy cluster, with reports of the brokers about their groups.
-fn with_replication(cluster: &ValidatedCluster) -> ObservedCluster {
+fn with_replication(cluster: &ValidatedClusterSpec) -> ObservedCluster {
     let mut observed = healthy(cluster);
     for wanted in desired_pods(cluster) {
         if wanted.component != ClusterComponent::Broker {
@@ -306,7 +306,7 @@ fn with_replication(cluster: &ValidatedCluster) -> ObservedCluster {
         }
         let replicas = cluster.broker.replicas(wanted.group);
         let replication = match (cluster.mode, wanted.ordinal) {
-            (ClusterMode::DLedger, ordinal) => ReplicationStatus::Member(RaftMemberStatus {
+            (ClusterMode::DLedger, ordinal) => ReplicationStatus::Member(ObservedRaftMember {
                 id: names::member_id(ordinal),
                 leads: ordinal == 1,
                 term: 4,
@@ -314,7 +314,7 @@ fn with_replication(cluster: &ValidatedCluster) -> ObservedCluster {
                 applied_index: 89,
                 commit_offset: 9_000,
                 peers: (0..replicas)
-                    .map(|peer| RaftPeerStatus {
+                    .map(|peer| ObservedRaftPeer {
                         id: names::member_id(peer),
                         lag_bytes: 0,
                         voter: true,
@@ -345,12 +345,12 @@ fn ip(group: i32, ordinal: i32) -> String {
     format!("10.0.{group}.{ordinal}")
 }
 
-fn dledger(replicas: i32) -> ValidatedCluster {
+fn dledger(replicas: i32) -> ValidatedClusterSpec {
     cluster(json!({"mode": "dledger", "broker": {"replicasPerGroup": replicas}}))
 }
 
 /// Changes what the leader of the only group reports about a member.
-fn peer(observed: &mut ObservedCluster, id: &str, change: impl Fn(&mut RaftPeerStatus)) {
+fn peer(observed: &mut ObservedCluster, id: &str, change: impl Fn(&mut ObservedRaftPeer)) {
     for pod in &mut observed.pods {
         let server = pod.server.as_mut().unwrap();
         if let ReplicationStatus::Member(member) = &mut server.replication {
@@ -360,7 +360,7 @@ fn peer(observed: &mut ObservedCluster, id: &str, change: impl Fn(&mut RaftPeerS
     }
 }
 
-fn order_of(cluster: &ValidatedCluster) -> Vec<String> {
+fn order_of(cluster: &ValidatedClusterSpec) -> Vec<String> {
     let mut observed = with_replication(cluster);
     new_image(&mut observed);
     let mut order = Vec::new();
@@ -548,7 +548,7 @@ fn without_a_leader_nothing_that_runs_is_touched_but_what_is_broken() {
     let cluster = dledger(3);
     let mut observed = with_replication(&cluster);
     for pod in &mut observed.pods {
-        if let Some(ServerReport {
+        if let Some(ObservedServerStatus {
             replication: ReplicationStatus::Member(member),
             ..
         }) = &mut pod.server
@@ -658,7 +658,7 @@ fn members_that_are_asked_for_join_one_by_one() {
     assert_eq!(step.leader, "demo-broker-0-1");
     assert_eq!(
         step.change,
-        MembershipChange::Add {
+        PlannedMembershipChange::Add {
             id: "n3".to_owned(),
             address: "demo-broker-0-3.demo-broker-0.shop.svc:40911".to_owned()
         }
@@ -698,7 +698,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let step = plan(&three, &observed).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
-        MembershipChange::Remove {
+        PlannedMembershipChange::Remove {
             id: "n4".to_owned()
         }
     );
@@ -712,7 +712,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let step = plan(&three, &leads).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
-        MembershipChange::Transfer {
+        PlannedMembershipChange::Transfer {
             to: "n0".to_owned()
         }
     );
@@ -746,7 +746,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let step = plan(&three, &gone).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
-        MembershipChange::Remove {
+        PlannedMembershipChange::Remove {
             id: "n3".to_owned()
         }
     );
@@ -757,7 +757,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let step = plan(&three, &stray).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
-        MembershipChange::Remove {
+        PlannedMembershipChange::Remove {
             id: "n4".to_owned()
         }
     );
@@ -824,7 +824,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
     assert_eq!(replicas(&plan(&sync(5), &observed)), Some(5));
 }
 
-fn multi_file(cluster: &ValidatedCluster) -> String {
+fn multi_file(cluster: &ValidatedClusterSpec) -> String {
     build(cluster)
         .config_of("demo-broker-0-0")
         .unwrap()
@@ -832,7 +832,10 @@ fn multi_file(cluster: &ValidatedCluster) -> String {
 }
 
 /// The order in which brokers restart, if every restarted one is healthy again at once.
-fn brokers_restarted(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> Vec<String> {
+fn brokers_restarted(
+    cluster: &ValidatedClusterSpec,
+    observed: &mut ObservedCluster,
+) -> Vec<String> {
     let mut order = Vec::new();
     while let Some(restart) = plan(cluster, observed).restarts().first().cloned() {
         pod(observed, &restart.pod).revision = Some("r2".to_owned());

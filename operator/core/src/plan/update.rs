@@ -12,16 +12,16 @@ use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec};
 use super::ObservedCluster;
 use crate::build::{
     ANNOTATION_FILES, ANNOTATION_SPEC_HASH, ANNOTATION_TEMPLATE, ANNOTATION_VERSION,
-    ClusterObjects, annotate_origin, build, config_hash, with_dynamic_part,
+    DesiredKubeObjects, annotate_origin, build, config_hash, with_dynamic_part,
 };
 use crate::upgrade_queue::PendingUpgrade;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// All objects as they should be now, and the update that waits, if there is one.
 pub(super) fn build_effective(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
-) -> (ClusterObjects, Option<PendingUpgrade>) {
+) -> (DesiredKubeObjects, Option<PendingUpgrade>) {
     let mut objects = build(cluster);
     let mut update = None;
     // A cluster without pods has nothing to restart.

@@ -2,14 +2,14 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::api::{ConsoleStatus, RocketClusterStatus, WaitStatus};
+use crate::api::{ClusterWaitStatus, ConsoleStatus, RocketClusterStatus};
 use crate::build::console::addresses;
 use crate::names;
 use crate::plan::ObservedCluster;
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 pub(super) fn console_status(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<ConsoleStatus> {
     let (address, external_address) = addresses(cluster, cluster.console.as_ref()?);
@@ -26,11 +26,11 @@ fn is_available(observed: &ObservedCluster) -> bool {
 
 /// The wait for the console, while it should run and does not.
 pub(super) fn wait(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
-) -> Option<WaitStatus> {
+) -> Option<ClusterWaitStatus> {
     let is_wanted = cluster.console.is_some() && !cluster.hibernated && !cluster.paused;
     (is_wanted && !is_available(observed)).then(|| {
         let name = names::console(&cluster.name);
@@ -44,7 +44,7 @@ pub(super) fn wait(
 
 /// Why the console does not run, or keeps its old settings.
 pub(super) fn failure_reason(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<String> {
     let trouble = observed.console.as_ref()?.trouble.as_ref()?;

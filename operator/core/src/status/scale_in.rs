@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::{DEADLINE_EXCEEDED, LONG_WAIT_SECONDS, list};
 use crate::api::{RocketClusterStatus, ScaleInStatus, ScaleInStep};
 use crate::plan::ReconcilePlan;
-use crate::plan::scaling::{BlockingBacklog, ScaleInProgress};
+use crate::plan::scaling::{ScaleInBlockingBacklog, ScaleInProgress};
 
 /// Reason of `Progressing`.
 pub(super) const SCALING_IN: &str = "ScalingIn";
@@ -24,7 +24,7 @@ pub(super) fn scale_in_status(
     now: &Time,
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let messages = scale_in.left.as_ref().map(BlockingBacklog::messages);
+    let messages = scale_in.left.as_ref().map(ScaleInBlockingBacklog::messages);
     let before = previous.and_then(|status| status.scale_in.as_ref());
     let stands_still = before.filter(|before| {
         let is_less = matches!((messages, before.messages), (Some(now), Some(then)) if now < then);
@@ -50,7 +50,7 @@ pub(super) fn degraded_reason(
     let is_stuck = scale_in
         .left
         .as_ref()
-        .is_some_and(BlockingBacklog::is_stuck);
+        .is_some_and(ScaleInBlockingBacklog::is_stuck);
     if is_stuck && lasts >= BLOCKED_AFTER_SECONDS {
         return Some((BLOCKED, format!("{}: {REMEDY}", row.message)));
     }
@@ -95,7 +95,7 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
     }
 }
 
-fn reasons(left: &BlockingBacklog) -> Vec<String> {
+fn reasons(left: &ScaleInBlockingBacklog) -> Vec<String> {
     let mut reasons = Vec::new();
     for group in left.0.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(

@@ -3,9 +3,9 @@ use serde_json::json;
 use super::*;
 use crate::fixtures::{self, healthy};
 use crate::plan::{ObservedConsole, plan};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
-fn cluster() -> ValidatedCluster {
+fn cluster() -> ValidatedClusterSpec {
     fixtures::cluster(json!({"mode": "multi-master"}))
 }
 
@@ -95,7 +95,7 @@ fn refusals_and_failing_pods_degrade() {
         "demo-namesrv-1: ImagePullBackOff: no such image. Remedy: check spec.image, and imagePullSecrets in spec.broker.pod and spec.nameServer.pod"
     );
     let mut refused_plan = plan(&cluster, &observed);
-    refused_plan.refusals.push(crate::plan::RejectedChange {
+    refused_plan.refusals.push(crate::plan::RejectedSpecChange {
         reason: "ModeChangeRefused",
         message: "no".to_owned(),
     });
@@ -162,7 +162,7 @@ fn figures_that_always_move_are_no_news() {
 
 #[test]
 fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
-    use crate::plan::{RaftMemberStatus, RaftPeerStatus, ReplicationStatus};
+    use crate::plan::{ObservedRaftMember, ObservedRaftPeer, ReplicationStatus};
 
     let cluster = fixtures::cluster(json!({"mode": "dledger"}));
     let mut observed = healthy(&cluster);
@@ -173,7 +173,7 @@ fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
             continue;
         };
         let id = format!("n{ordinal}");
-        pod.server.as_mut().unwrap().replication = ReplicationStatus::Member(RaftMemberStatus {
+        pod.server.as_mut().unwrap().replication = ReplicationStatus::Member(ObservedRaftMember {
             leads: id == "n1",
             id,
             term: 4,
@@ -181,7 +181,7 @@ fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
             applied_index: 89,
             commit_offset: 9_000,
             peers: [("n0", 7), ("n1", 0), ("n2", 64 << 20)]
-                .map(|(id, lag_bytes)| RaftPeerStatus {
+                .map(|(id, lag_bytes)| ObservedRaftPeer {
                     id: id.to_owned(),
                     lag_bytes,
                     voter: true,
@@ -467,7 +467,7 @@ fn a_cluster_begins_with_a_backup_only_once() {
     let mut cluster = fixtures::cluster(spec);
     let (up, mut down) = (healthy(&cluster), healthy(&cluster));
     down.pods.retain(|pod| pod.name != "demo-broker-1-0");
-    let of = |cluster: &ValidatedCluster, observed: &ObservedCluster, previous| {
+    let of = |cluster: &ValidatedClusterSpec, observed: &ObservedCluster, previous| {
         status(&plan(cluster, observed), observed, previous, &at(0))
     };
     assert!(!of(&cluster, &down, None).restored);

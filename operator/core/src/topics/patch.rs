@@ -12,13 +12,13 @@ const NEW_TOPIC_QUEUES: i32 = 8;
 
 /// A topic, consumer group or user in a broker.
 #[derive(Clone, Debug, PartialEq)]
-pub enum MetadataEntry {
+pub enum BrokerMetadataEntry {
     Topic(TopicConfig),
     ConsumerGroup(SubscriptionGroupConfig),
     User(UserAccount),
 }
 
-impl MetadataEntry {
+impl BrokerMetadataEntry {
     pub fn as_topic(&self) -> Option<&TopicConfig> {
         match self {
             Self::Topic(topic) => Some(topic),
@@ -57,21 +57,23 @@ impl MetadataPatch {
     pub(super) fn apply(
         &self,
         name: &str,
-        before: Option<&MetadataEntry>,
+        before: Option<&BrokerMetadataEntry>,
         in_use: Option<i32>,
-    ) -> MetadataEntry {
+    ) -> BrokerMetadataEntry {
         match self {
             Self::Topic(patch) => {
-                let before = before.and_then(MetadataEntry::as_topic);
-                MetadataEntry::Topic(patch.apply(name, before, in_use))
+                let before = before.and_then(BrokerMetadataEntry::as_topic);
+                BrokerMetadataEntry::Topic(patch.apply(name, before, in_use))
             }
-            Self::ConsumerGroup(patch) => MetadataEntry::ConsumerGroup(patch.apply(match before {
-                Some(MetadataEntry::ConsumerGroup(group)) => group.clone(),
-                _ => SubscriptionGroupConfig::new(name),
-            })),
-            Self::User(patch) => {
-                MetadataEntry::User(patch.apply(name, before.and_then(MetadataEntry::as_user)))
+            Self::ConsumerGroup(patch) => {
+                BrokerMetadataEntry::ConsumerGroup(patch.apply(match before {
+                    Some(BrokerMetadataEntry::ConsumerGroup(group)) => group.clone(),
+                    _ => SubscriptionGroupConfig::new(name),
+                }))
             }
+            Self::User(patch) => BrokerMetadataEntry::User(
+                patch.apply(name, before.and_then(BrokerMetadataEntry::as_user)),
+            ),
         }
     }
 
@@ -86,9 +88,9 @@ impl MetadataPatch {
     /// The cleanup policy of an existing topic, if the patch asks for another one.
     pub(super) fn conflicting_cleanup_policy(
         &self,
-        before: Option<&MetadataEntry>,
+        before: Option<&BrokerMetadataEntry>,
     ) -> Option<String> {
-        let (Self::Topic(patch), MetadataEntry::Topic(topic)) = (self, before?) else {
+        let (Self::Topic(patch), BrokerMetadataEntry::Topic(topic)) = (self, before?) else {
             return None;
         };
         let policy = topic.attributes.get(CLEANUP_POLICY);

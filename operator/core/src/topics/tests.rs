@@ -27,7 +27,7 @@ fn broker(name: &str, topics: Value) -> BrokerGroupMetadata {
         .map(|(name, row)| {
             (
                 name,
-                MetadataEntry::Topic(serde_json::from_value(row).unwrap()),
+                BrokerMetadataEntry::Topic(serde_json::from_value(row).unwrap()),
             )
         })
         .collect();
@@ -50,10 +50,10 @@ fn says(
     declaration: &DesiredMetadata,
     all: &[DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
-    failures: &ChangeFailures,
+    failures: &MetadataChangeFailures,
 ) -> (String, String, Vec<String>) {
     let status = status(
-        MetadataKind::Topic,
+        MetadataResourceKind::Topic,
         declaration,
         all,
         brokers,
@@ -70,12 +70,12 @@ fn says(
 }
 
 /// The changes as `broker name: field=value`, only with the fields that differ.
-fn changes(plan: &MetadataPlan) -> Vec<String> {
-    let describe = |change: &MetadataChange| {
-        let json = |entry: &MetadataEntry| match entry {
-            MetadataEntry::Topic(topic) => json!(topic),
-            MetadataEntry::ConsumerGroup(group) => json!(group),
-            MetadataEntry::User(user) => json!(user.info),
+fn changes(plan: &MetadataReconcilePlan) -> Vec<String> {
+    let describe = |change: &PlannedMetadataChange| {
+        let json = |entry: &BrokerMetadataEntry| match entry {
+            BrokerMetadataEntry::Topic(topic) => json!(topic),
+            BrokerMetadataEntry::ConsumerGroup(group) => json!(group),
+            BrokerMetadataEntry::User(user) => json!(user.info),
         };
         let new = || json!(TopicConfig::new(&change.name, 0, 6));
         let before = change.before.as_ref().map_or_else(new, json);
@@ -120,7 +120,7 @@ fn a_topic_is_created_adopted_and_put_back_and_others_are_left_alone() {
         ),
     ] {
         let plan = plan(
-            MetadataKind::Topic,
+            MetadataResourceKind::Topic,
             &[topic("orders", 0, spec.clone())],
             &brokers,
             &BTreeSet::new(),
@@ -136,7 +136,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
     let mut broker = broker("broker-0", json!({"orders": row(8)}));
     let now = |broker: &BrokerGroupMetadata| {
         let plan = plan(
-            MetadataKind::Topic,
+            MetadataResourceKind::Topic,
             &orders,
             std::slice::from_ref(broker),
             &names(&[]),
@@ -147,7 +147,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
     assert!(shrinking(&orders, broker.table.as_ref().unwrap()).is_empty());
     assert_eq!(now(&broker), ["broker-0 orders: writeQueueNums=2"]);
     let table = broker.table.as_mut().unwrap();
-    if let Some(MetadataEntry::Topic(topic)) = table.get_mut("orders") {
+    if let Some(BrokerMetadataEntry::Topic(topic)) = table.get_mut("orders") {
         topic.write_queue_nums = 2;
     }
     assert_eq!(shrinking(&orders, table), ["orders"]);
@@ -160,7 +160,12 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
         assert_eq!(now(&broker), expected, "{in_use}");
     }
     broker.in_use.insert("orders".to_owned(), 5);
-    let (ready, message, _) = says(&orders[0], &orders, &[broker], &ChangeFailures::new());
+    let (ready, message, _) = says(
+        &orders[0],
+        &orders,
+        &[broker],
+        &MetadataChangeFailures::new(),
+    );
     assert_eq!(ready, "True AsAsked");
     assert!(
         message.ends_with(
@@ -182,10 +187,10 @@ fn the_oldest_object_counts() {
         topic("twin", 1, json!({"topic": "orders", "queues": 9})),
     ];
     let brokers = [broker("broker-0", json!({"orders": row(4)}))];
-    let plan = plan(MetadataKind::Topic, &all, &brokers, &names(&[]));
+    let plan = plan(MetadataResourceKind::Topic, &all, &brokers, &names(&[]));
     assert!(plan.changes.is_empty(), "{plan:?}");
     assert_eq!(plan.notes, names(&["orders"]));
-    let (ready, message, others) = says(&all[0], &all, &brokers, &ChangeFailures::new());
+    let (ready, message, others) = says(&all[0], &all, &brokers, &MetadataChangeFailures::new());
     assert_eq!(
         (ready.as_str(), message.as_str(), others),
         (
@@ -194,7 +199,7 @@ fn the_oldest_object_counts() {
             vec!["Stalled".to_owned()]
         )
     );
-    let (ready, message, others) = says(&all[1], &all, &brokers, &ChangeFailures::new());
+    let (ready, message, others) = says(&all[1], &all, &brokers, &MetadataChangeFailures::new());
     assert_eq!(
         (ready.as_str(), message.as_str(), others),
         (
@@ -216,20 +221,20 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
         ),
         broker("broker-1", json!({"orders": row(4)})),
     ];
-    let first = plan(MetadataKind::Topic, &kept, &brokers, &noted);
+    let first = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
     // The object of `orders` says Retain now.
     assert_eq!(first.notes, names(&["gone"]));
-    let deletion = MetadataDeletion {
+    let deletion = PlannedMetadataDeletion {
         name: "gone".to_owned(),
         brokers: vec!["broker-0".to_owned()],
         everywhere: true,
     };
     assert_eq!(first.deletions, std::slice::from_ref(&deletion));
     brokers[1].table = Err("broker-1 has no master".to_owned());
-    let later = plan(MetadataKind::Topic, &kept, &brokers, &noted);
+    let later = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
     assert_eq!(
         later.deletions,
-        [MetadataDeletion {
+        [PlannedMetadataDeletion {
             everywhere: false,
             ..deletion
         }]
@@ -252,7 +257,7 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
     brokers[2].leaves = true;
     pin_ordered_topics(&mut brokers, &[]);
     let now = |brokers: &[BrokerGroupMetadata]| {
-        let plan = plan(MetadataKind::Topic, &declared, brokers, &names(&[]));
+        let plan = plan(MetadataResourceKind::Topic, &declared, brokers, &names(&[]));
         let changes: Vec<String> = plan
             .changes
             .into_iter()
@@ -266,7 +271,12 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]
     );
-    let (ready, message, _) = says(&declared[0], &declared, &brokers, &ChangeFailures::new());
+    let (ready, message, _) = says(
+        &declared[0],
+        &declared,
+        &brokers,
+        &MetadataChangeFailures::new(),
+    );
     assert_eq!(ready, "True AsAsked");
     assert!(
         message
@@ -286,14 +296,14 @@ fn a_status_says_who_is_missing_and_who_refuses() {
     };
     let brokers = [broker("broker-0", json!({"orders": row(4)})), away];
     assert_eq!(
-        says(&orders[0], &orders, &brokers, &ChangeFailures::new()),
+        says(&orders[0], &orders, &brokers, &MetadataChangeFailures::new()),
         (
             "False WaitsForBrokers".to_owned(),
             "the topic orders is on 1 of 2 broker groups; the others get it as soon as possible: broker-1 has no master".to_owned(),
             vec!["Reconciling".to_owned()]
         )
     );
-    let failure = ChangeFailure {
+    let failure = MetadataChangeFailure {
         refused: true,
         why: "no".to_owned(),
     };
@@ -310,11 +320,21 @@ fn a_status_says_who_is_missing_and_who_refuses() {
     let compacted = [topic("orders", 0, json!({"cleanupPolicy": "Compaction"}))];
     let brokers = &brokers[..1];
     assert!(
-        plan(MetadataKind::Topic, &compacted, brokers, &names(&[]))
-            .changes
-            .is_empty()
+        plan(
+            MetadataResourceKind::Topic,
+            &compacted,
+            brokers,
+            &names(&[])
+        )
+        .changes
+        .is_empty()
     );
-    let (_, message, _) = says(&compacted[0], &compacted, brokers, &ChangeFailures::new());
+    let (_, message, _) = says(
+        &compacted[0],
+        &compacted,
+        brokers,
+        &MetadataChangeFailures::new(),
+    );
     assert!(
         message.starts_with("spec.cleanupPolicy: broker-0 has the topic orders with DELETE"),
         "{message}"
@@ -328,11 +348,11 @@ fn a_status_keeps_its_times_and_has_the_generation() {
     let at = |declaration: &DesiredMetadata, now: Time| {
         let all = std::slice::from_ref(declaration);
         status(
-            MetadataKind::Topic,
+            MetadataResourceKind::Topic,
             declaration,
             all,
             &brokers,
-            &ChangeFailures::new(),
+            &MetadataChangeFailures::new(),
             &now,
         )
     };
@@ -344,7 +364,11 @@ fn a_status_keeps_its_times_and_has_the_generation() {
             first.broker_groups.as_deref(),
             first.when_deleted
         ),
-        (Some("orders"), Some("1/1"), Some(RetentionPolicy::Retain))
+        (
+            Some("orders"),
+            Some("1/1"),
+            Some(VolumeRetentionPolicy::Retain)
+        )
     );
     orders.status = Some(first.clone());
     assert_eq!(
@@ -360,11 +384,11 @@ fn consumer_groups_have_the_names_of_the_protocol() {
         "spec": {"cluster": "demo", "group": "Billing_1", "enabled": false, "maxRetries": 3},
     }))
     .unwrap();
-    let existing = MetadataEntry::ConsumerGroup(SubscriptionGroupConfig::new("Billing_1"));
+    let existing = BrokerMetadataEntry::ConsumerGroup(SubscriptionGroupConfig::new("Billing_1"));
     let table = [("Billing_1".to_owned(), existing)].into();
     let brokers = [BrokerGroupMetadata::new("broker-0", Ok(table))];
     let plan = plan(
-        MetadataKind::ConsumerGroup,
+        MetadataResourceKind::ConsumerGroup,
         &[group.declaration()],
         &brokers,
         &names(&[]),
@@ -423,7 +447,7 @@ fn rules_of_the_definitions() {
 #[test]
 fn an_object_stays_applied_while_its_cluster_is_unavailable() {
     let mut object = topic("orders", 0, json!({}));
-    let reason = BlockedReason {
+    let reason = MetadataReconcileBlocker {
         reason: "ClusterNotReady",
         message: String::new(),
     };

@@ -1,16 +1,16 @@
 //! The settings for users and TLS with which the servers of a cluster run.
 
-use crate::api::{SecurityMode, SecuritySpec};
+use crate::api::{SecurityEnforcementMode, SecuritySpec};
 use crate::names;
 
 /// What the servers of a cluster use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecuritySettings {
     /// Whether there are users, and whether requests without one are refused.
-    pub authentication: Option<SecurityMode>,
+    pub authentication: Option<SecurityEnforcementMode>,
     /// As whom the brokers sign their requests, if there are users.
     pub signs: PasswordRotation,
-    pub tls: Option<TlsSettings>,
+    pub tls: Option<ValidatedTlsSpec>,
     /// Clients need a certificate, too, if TLS is enforced.
     pub requires_client_certificates: bool,
 }
@@ -39,7 +39,7 @@ impl PasswordRotation {
 
 /// The certificates of a server, and what it insists on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsSettings {
+pub struct ValidatedTlsSpec {
     /// The Secret with its certificates.
     pub secret: String,
     /// Another Secret whose authority it trusts, while the cluster moves from one to the other.
@@ -47,13 +47,13 @@ pub struct TlsSettings {
     /// Whether it checks the certificates of the other servers.
     pub checks: bool,
     /// Whether it refuses clients without TLS.
-    pub mode: SecurityMode,
+    pub mode: SecurityEnforcementMode,
 }
 
-impl TlsSettings {
+impl ValidatedTlsSpec {
     /// Whether clients without TLS are refused.
     pub fn enforces(&self) -> bool {
-        self.mode == SecurityMode::Enforcing
+        self.mode == SecurityEnforcementMode::Enforcing
     }
 }
 
@@ -71,7 +71,7 @@ impl SecuritySettings {
                 .map_or(PasswordRotation::default(), |asked| {
                     PasswordRotation::only(asked.brokers_password)
                 }),
-            tls: tls.map(|asked| TlsSettings {
+            tls: tls.map(|asked| ValidatedTlsSpec {
                 secret: asked
                     .secret_name
                     .clone()

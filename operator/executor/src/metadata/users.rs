@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use admin::{AdminClient, Result};
-use operator_core::topics::{MetadataEntry, MetadataTable, UserAccount};
+use operator_core::topics::{BrokerMetadataEntry, BrokerMetadataTable, UserAccount};
 use protocol::body::{AclInfo, PolicyInfo};
 
 const SUBJECT_PREFIX: &str = "User:";
@@ -12,15 +12,15 @@ pub(super) async fn read(
     admin: &AdminClient,
     broker: &str,
     names: &BTreeSet<String>,
-) -> Result<MetadataTable> {
-    let mut table = MetadataTable::new();
+) -> Result<BrokerMetadataTable> {
+    let mut table = BrokerMetadataTable::new();
     for info in admin.users(broker, "").await? {
         if names.contains(&info.username) {
             let user = UserAccount {
                 info,
                 ..UserAccount::default()
             };
-            table.insert(user.info.username.clone(), MetadataEntry::User(user));
+            table.insert(user.info.username.clone(), BrokerMetadataEntry::User(user));
         }
     }
     if table.is_empty() {
@@ -29,7 +29,7 @@ pub(super) async fn read(
     for acl in admin.acls(broker, "", "").await? {
         let subject = acl.subject.as_deref().unwrap_or_default();
         let name = subject.strip_prefix(SUBJECT_PREFIX).unwrap_or(subject);
-        let Some(MetadataEntry::User(user)) = table.get_mut(name) else {
+        let Some(BrokerMetadataEntry::User(user)) = table.get_mut(name) else {
             continue;
         };
         for policy in acl.policies {

@@ -12,10 +12,10 @@ use kube::core::DeserializeGuard;
 use kube::runtime::controller::{Action, Config};
 use kube::{Api, ResourceExt};
 use operator_core::api::{BackupPhase, RocketBackup, RocketBackupStatus, RocketCluster};
-use operator_core::backups::{self, BackupProgress, BackupTarget};
+use operator_core::backups::{self, BackupProgress, BackupSourcePod};
 use operator_core::build::BACKUP_PORT;
 use operator_core::ports::host_port;
-use operator_executor::backup_agent::{BackupAgentClient, BackupRequest};
+use operator_executor::backup_agent::{BackupAgentClient, BackupAgentRequest};
 use tokio_util::sync::CancellationToken;
 
 use super::status::{now, patch};
@@ -33,17 +33,17 @@ const MAX_REQUEUE_INTERVAL: Duration = Duration::from_secs(86_400);
 const IN_FLIGHT: usize = 32;
 
 /// A RocketBackup, or the error if it cannot be parsed.
-type GuardedBackup = DeserializeGuard<RocketBackup>;
+type RocketBackupParseResult = DeserializeGuard<RocketBackup>;
 
 /// State that all reconciles of this controller share.
-pub struct BackupContext {
+pub struct BackupReconcileContext {
     pub context: Arc<ReconcileContext>,
     pub agents: Arc<dyn BackupAgentClient>,
 }
 
 /// Serves the backups of these namespaces (all, if there are none in the list) until `shutdown`.
 pub async fn run(
-    shared: Arc<BackupContext>,
+    shared: Arc<BackupReconcileContext>,
     namespaces: &[String],
     concurrency: u16,
     shutdown: CancellationToken,
@@ -51,7 +51,7 @@ pub async fn run(
     run_per_namespace(namespaces, |scope| {
         let (shared, shutdown) = (shared.clone(), shutdown.clone());
         let config = Config::default().concurrency(concurrency);
-        new_controller::<GuardedBackup>(&shared.context, scope)
+        new_controller::<RocketBackupParseResult>(&shared.context, scope)
             .with_config(config.debounce(DEBOUNCE))
             .graceful_shutdown_on(async move { shutdown.cancelled().await })
             .run(
@@ -71,7 +71,11 @@ pub async fn run(
 }
 
 /// After a failure, the next reconcile of this object waits longer each time.
-fn error_policy(object: Arc<GuardedBackup>, error: &Error, shared: Arc<BackupContext>) -> Action {
+fn error_policy(
+    object: Arc<RocketBackupParseResult>,
+    error: &Error,
+    shared: Arc<BackupReconcileContext>,
+) -> Action {
     let counted = backoff_key(&object.name_any());
     retry(
         &shared.context,
@@ -89,8 +93,8 @@ fn backoff_key(backup: &str) -> String {
 
 /// Reconciles one RocketBackup.
 pub async fn reconcile(
-    object: Arc<GuardedBackup>,
-    shared: Arc<BackupContext>,
+    object: Arc<RocketBackupParseResult>,
+    shared: Arc<BackupReconcileContext>,
 ) -> Result<Action, Error> {
     // An older definition accepted it. Nobody can save anything for it.
     let Ok(backup) = &object.0 else {
@@ -104,7 +108,10 @@ pub async fn reconcile(
     Ok(next)
 }
 
-async fn reconcile_backup(backup: &RocketBackup, shared: &BackupContext) -> Result<Action, Error> {
+async fn reconcile_backup(
+    backup: &RocketBackup,
+    shared: &BackupReconcileContext,
+) -> Result<Action, Error> {
     if backup.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
@@ -137,7 +144,7 @@ async fn reconcile_backup(backup: &RocketBackup, shared: &BackupContext) -> Resu
             let pod = Some(done.pod.clone());
             let (time, bytes) = (done.time.0.as_millisecond(), done.size);
             return Ok((
-                BackupTarget { pod, ..target },
+                BackupSourcePod { pod, ..target },
                 BackupProgress::Done { time, bytes },
             ));
         }
@@ -155,10 +162,10 @@ async fn reconcile_backup(backup: &RocketBackup, shared: &BackupContext) -> Resu
 }
 
 async fn request_backup(
-    shared: &BackupContext,
+    shared: &BackupReconcileContext,
     backup: &RocketBackup,
     namespace: &str,
-    target: &BackupTarget,
+    target: &BackupSourcePod,
 ) -> Result<BackupProgress, Error> {
     let Some(name) = &target.pod else {
         return Ok(BackupProgress::Waits(None));
@@ -171,7 +178,7 @@ async fn request_backup(
             "the pod does not run".to_owned(),
         )));
     };
-    let wish = BackupRequest {
+    let wish = BackupAgentRequest {
         name: backup.name_any(),
         // Another object with the same name is another backup.
         id: backup.uid().unwrap_or_default(),

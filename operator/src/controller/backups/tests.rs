@@ -13,7 +13,7 @@ use crate::fixtures::FakeKube;
 /// Sidecars by address, with the wishes that each has got.
 #[derive(Default)]
 struct FakeBackupAgents {
-    asked: Mutex<BTreeMap<String, Vec<BackupRequest>>>,
+    asked: Mutex<BTreeMap<String, Vec<BackupAgentRequest>>>,
     /// Addresses whose backups are ready.
     done: Mutex<Vec<String>>,
 }
@@ -23,7 +23,7 @@ impl BackupAgentClient for FakeBackupAgents {
     async fn request_backup(
         &self,
         agent: &str,
-        wish: &BackupRequest,
+        wish: &BackupAgentRequest,
     ) -> Result<BackupProgress, BackupAgentError> {
         let mut asked = self.asked.lock().unwrap();
         asked
@@ -45,7 +45,7 @@ impl BackupAgentClient for FakeBackupAgents {
 #[tokio::test]
 async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when_it_expires() {
     let (fake, memory) = (FakeKube::default(), Arc::new(FakeBackupAgents::default()));
-    let shared = Arc::new(BackupContext {
+    let shared = Arc::new(BackupReconcileContext {
         context: fake.context(),
         agents: memory.clone(),
     });
@@ -58,7 +58,7 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
     );
     let step = async || {
         let object = fake.get("rocketbackups", "before").unwrap();
-        let object: GuardedBackup = serde_json::from_value(object).unwrap();
+        let object: RocketBackupParseResult = serde_json::from_value(object).unwrap();
         reconcile(Arc::new(object), shared.clone()).await.unwrap();
         let object = fake.get("rocketbackups", "before");
         object.map_or(Value::Null, |object| object["status"].clone())

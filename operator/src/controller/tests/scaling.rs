@@ -1,6 +1,6 @@
 //! Broker groups come and go.
 
-use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
+use operator_core::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 use protocol::body::{UnreadByGroup, UnreadMessages};
 
 use super::*;
@@ -17,9 +17,9 @@ fn has_topics(fake: &FakeKube, group: i32, topics: &[(&str, i32)]) {
         };
         ((*name).to_owned(), topic)
     };
-    let inventory = BrokerInventory {
+    let inventory = BrokerMetadataInventory {
         topics: topics.iter().map(topic).collect(),
-        ..BrokerInventory::default()
+        ..BrokerMetadataInventory::default()
     };
     let set = format!("demo-broker-{group}");
     fake.state().stores.tables.insert(set, inventory);

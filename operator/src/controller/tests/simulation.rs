@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
+use operator_core::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 
 use super::*;
 use crate::fixtures::FakeKubeState;
@@ -76,14 +76,14 @@ async fn reference_cluster(spec: Value) -> ReferenceCluster {
 }
 
 /// One topic that all groups have, and one that only two neighbours have.
-fn topics() -> BTreeMap<String, BrokerInventory> {
+fn topics() -> BTreeMap<String, BrokerMetadataInventory> {
     let topic = || TopicSummary {
         write_queues: 4,
         ordered: false,
     };
     (0..LARGE)
         .map(|group| {
-            let mut own = BrokerInventory::default();
+            let mut own = BrokerMetadataInventory::default();
             own.topics.insert("everywhere".to_owned(), topic());
             if group < 2 {
                 own.topics.insert("in-two".to_owned(), topic());
@@ -113,7 +113,8 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
             }
         }
         let object = fake.seen_by_watch("demo", &mut seen);
-        let object: GuardedCluster = serde_json::from_value(object).map_err(|e| e.to_string())?;
+        let object: RocketClusterParseResult =
+            serde_json::from_value(object).map_err(|e| e.to_string())?;
         // An error has its effect in the next reconcile.
         let _ = reconcile(Arc::new(object), context.clone()).await;
         if let Some(chaos) = fake.state().chaos.as_mut().filter(|chaos| chaos.dead) {

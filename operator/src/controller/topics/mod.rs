@@ -23,15 +23,15 @@ use kube::runtime::reflector::ObjectRef;
 use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{
-    MetadataResourceStatus, ReplicaRole, RocketCluster, RocketClusterStatus, RocketConsumerGroup,
-    RocketTopic, RocketUser,
+    BrokerStatusRole, MetadataResourceStatus, RocketCluster, RocketClusterStatus,
+    RocketConsumerGroup, RocketTopic, RocketUser,
 };
 use operator_core::build::LABEL_CLUSTER;
 use operator_core::names;
 use operator_core::status::STALLED;
 use operator_core::topics::{
-    self, BlockedReason, BrokerGroupMetadata, DesiredMetadata, MetadataDeletion, MetadataKind,
-    MetadataResource,
+    self, BrokerGroupMetadata, DesiredMetadata, MetadataCustomResource, MetadataReconcileBlocker,
+    MetadataResourceKind, PlannedMetadataDeletion,
 };
 use operator_executor::metadata::{MetadataAdmin, apply_changes, read_group};
 use serde::Serialize;
@@ -42,8 +42,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::users::UserSecretCache;
 use super::status::{now, patch};
 use super::{
-    DEBOUNCE, GuardedCluster, REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL, api,
-    new_controller, reference, retry, run_per_namespace,
+    DEBOUNCE, REQUEUE_INTERVAL, RESYNC_INTERVAL, RocketClusterParseResult,
+    STALLED_REQUEUE_INTERVAL, api, new_controller, reference, retry, run_per_namespace,
 };
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
@@ -57,7 +57,7 @@ const INITIAL_USER_RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 const MISSING_CLUSTER_CONCURRENCY: usize = 8;
 
 /// State that all reconciles of this controller share.
-pub struct MetadataContext {
+pub struct MetadataReconcileContext {
     pub context: Arc<ReconcileContext>,
     pub brokers: Arc<dyn MetadataAdmin>,
 }
@@ -65,7 +65,7 @@ pub struct MetadataContext {
 /// Reconciles the topics and consumer groups of these namespaces (all, if there are none in the
 /// list) until `shutdown`.
 pub async fn run(
-    shared: Arc<MetadataContext>,
+    shared: Arc<MetadataReconcileContext>,
     namespaces: &[String],
     concurrency: u16,
     shutdown: CancellationToken,
@@ -80,7 +80,7 @@ pub async fn run(
 }
 
 async fn controller(
-    shared: Arc<MetadataContext>,
+    shared: Arc<MetadataReconcileContext>,
     namespace: Option<&str>,
     concurrency: u16,
     shutdown: CancellationToken,
@@ -90,7 +90,7 @@ async fn controller(
     let config = Config::default()
         .concurrency(concurrency)
         .debounce(DEBOUNCE);
-    new_controller::<GuardedCluster>(&context, namespace)
+    new_controller::<RocketClusterParseResult>(&context, namespace)
         .with_config(config)
         .watches(
             api::<DeserializeGuard<RocketTopic>>(&context, namespace),
@@ -137,9 +137,9 @@ async fn controller(
 /// Finds the cluster to which a changed object belongs.
 fn cluster_of<K>(
     context: &Arc<ReconcileContext>,
-) -> impl Fn(DeserializeGuard<K>) -> Option<ObjectRef<GuardedCluster>> + Send + Sync + 'static
+) -> impl Fn(DeserializeGuard<K>) -> Option<ObjectRef<RocketClusterParseResult>> + Send + Sync + 'static
 where
-    K: MetadataResource + Resource<DynamicType = ()>,
+    K: MetadataCustomResource + Resource<DynamicType = ()>,
 {
     let context = context.clone();
     move |object| {
@@ -151,9 +151,9 @@ where
 
 /// After a failure, the next reconcile of this object waits longer each time.
 fn error_policy(
-    object: Arc<GuardedCluster>,
+    object: Arc<RocketClusterParseResult>,
     error: &Error,
-    shared: Arc<MetadataContext>,
+    shared: Arc<MetadataReconcileContext>,
 ) -> Action {
     let counted = backoff_key(&object.name_any());
     retry(
@@ -172,8 +172,8 @@ fn backoff_key(cluster: &str) -> String {
 
 /// Reconciles all topics and consumer groups of one RocketCluster.
 pub async fn reconcile(
-    object: Arc<GuardedCluster>,
-    shared: Arc<MetadataContext>,
+    object: Arc<RocketClusterParseResult>,
+    shared: Arc<MetadataReconcileContext>,
 ) -> Result<Action, Error> {
     // The operator reports an unreadable cluster in that cluster's own status.
     let Ok(cluster) = &object.0 else {
@@ -189,7 +189,7 @@ pub async fn reconcile(
 
 async fn reconcile_metadata(
     cluster: &RocketCluster,
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
 ) -> Result<Duration, Error> {
     // Objects whose cluster is gone get their status when the next reconcile does not find it.
     if cluster.metadata.deletion_timestamp.is_some() {
@@ -207,7 +207,7 @@ async fn reconcile_metadata(
         list_resources::<RocketTopic>(context, &namespace, &name),
         list_resources::<RocketConsumerGroup>(context, &namespace, &name),
         list_resources::<RocketUser>(context, &namespace, &name),
-        DeletionList::read(context, cluster),
+        MetadataDeletionList::read(context, cluster),
     )
     .await?;
     let is_empty = [&topics, &groups, &users].iter().all(|all| all.is_empty()) && notes.is_empty();
@@ -232,7 +232,7 @@ async fn reconcile_metadata(
     if client.is_none() && needs_client {
         return Ok(REQUEUE_INTERVAL);
     }
-    let shared = &MetadataContext {
+    let shared = &MetadataReconcileContext {
         context: Arc::clone(context),
         brokers: match client {
             Some(client) => shared.brokers.with_client(&client),
@@ -245,7 +245,7 @@ async fn reconcile_metadata(
         users::add_passwords(shared, cluster, &mut users).await?;
         settled &= reconcile_kind::<RocketUser>(shared, cluster, &users, &mut notes).await?;
     } else {
-        let held = BlockedReason {
+        let held = MetadataReconcileBlocker {
             reason: NO_USERS,
             message: format!(
                 "the RocketCluster {name} has no users: it needs spec.security.authentication"
@@ -267,8 +267,8 @@ async fn reconcile_metadata(
 async fn report_blocked<K: KubeMetadataResource>(
     context: &ReconcileContext,
     namespace: &str,
-    objects: &ListedResources,
-    held: &BlockedReason,
+    objects: &ListedMetadataResources,
+    held: &MetadataReconcileBlocker,
 ) -> Result<(), Error> {
     for declaration in &objects.declared {
         let status = declaration.status.as_ref();
@@ -284,7 +284,7 @@ async fn report_blocked<K: KubeMetadataResource>(
 
 /// Objects of one kind that belong to a RocketCluster.
 #[derive(Default)]
-struct ListedResources {
+struct ListedMetadataResources {
     declared: Vec<DesiredMetadata>,
     /// What belongs to the cluster itself and has no object: its first user.
     of_cluster: Vec<DesiredMetadata>,
@@ -295,7 +295,7 @@ struct ListedResources {
     live_uids: BTreeSet<String>,
 }
 
-impl ListedResources {
+impl ListedMetadataResources {
     fn is_empty(&self) -> bool {
         self.declared.is_empty() && !self.some_unreadable
     }
@@ -307,14 +307,14 @@ async fn list_resources<K>(
     context: &ReconcileContext,
     namespace: &str,
     cluster: &str,
-) -> Result<ListedResources, Error>
+) -> Result<ListedMetadataResources, Error>
 where
     K: KubeMetadataResource,
 {
     let api: Api<DeserializeGuard<K>> = Api::namespaced(context.client.clone(), namespace);
     let found = api.list(&ListParams::default()).await;
     let found = found.during(|| format!("list {}", K::plural(&())))?;
-    let mut objects = ListedResources::default();
+    let mut objects = ListedMetadataResources::default();
     for object in found.items {
         if object.meta().deletion_timestamp.is_none() {
             objects.live_uids.extend(object.uid());
@@ -338,7 +338,7 @@ where
 }
 
 trait KubeMetadataResource:
-    MetadataResource
+    MetadataCustomResource
     + Resource<DynamicType = (), Scope = NamespaceResourceScope>
     + Clone
     + Debug
@@ -359,7 +359,7 @@ const NOT_READY: &str = "ClusterNotReady";
 const NO_USERS: &str = "NoAuthentication";
 
 /// Why nothing can be done for a cluster.
-fn blocked_reason(cluster: &RocketCluster) -> Option<BlockedReason> {
+fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     let name = cluster.name_any();
     let (reason, why) = if cluster.spec.paused {
         ("Paused", "is paused: the operator changes nothing")
@@ -374,7 +374,7 @@ fn blocked_reason(cluster: &RocketCluster) -> Option<BlockedReason> {
     } else {
         return None;
     };
-    Some(BlockedReason {
+    Some(MetadataReconcileBlocker {
         reason,
         message: format!("the RocketCluster {name} {why}"),
     })
@@ -387,7 +387,7 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
         let master = masters
             .entry(broker.name.as_str())
             .or_insert_with(|| Err(format!("{} has no master that is ready", broker.name)));
-        let leads = broker.role == Some(ReplicaRole::Master) && broker.ready;
+        let leads = broker.role == Some(BrokerStatusRole::Master) && broker.ready;
         if let Some(address) = broker.address.as_deref().filter(|_| leads) {
             *master = Ok(address);
         }
@@ -397,10 +397,10 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
 
 /// Reads, plans, changes and reports for one kind. Returns whether nothing is left to do.
 async fn reconcile_kind<K: KubeMetadataResource>(
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
-    objects: &ListedResources,
-    notes: &mut DeletionList,
+    objects: &ListedMetadataResources,
+    notes: &mut MetadataDeletionList,
 ) -> Result<bool, Error> {
     let (context, kind) = (&shared.context, K::KIND);
     let namespace = cluster.namespace().unwrap_or_default();
@@ -462,10 +462,10 @@ async fn reconcile_kind<K: KubeMetadataResource>(
 /// Deletes what lost its object: in the brokers first, because a broker that still has a topic
 /// registers it again.
 async fn delete(
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
-    kind: MetadataKind,
-    deletion: &MetadataDeletion,
+    kind: MetadataResourceKind,
+    deletion: &PlannedMetadataDeletion,
     masters: &BTreeMap<&str, Result<&str, String>>,
 ) -> anyhow::Result<()> {
     let name = &deletion.name;
@@ -536,12 +536,12 @@ async fn write_status<K: KubeMetadataResource>(
 
 /// Reports to all objects of a RocketCluster that it does not exist.
 async fn report_missing_cluster(
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
     namespace: &str,
     cluster: &str,
 ) -> Result<(), Error> {
     let context = &shared.context;
-    let held = BlockedReason {
+    let held = MetadataReconcileBlocker {
         reason: "ClusterNotFound",
         message: format!("there is no RocketCluster {cluster} in this namespace"),
     };
@@ -554,7 +554,7 @@ async fn report_missing_for_kind<K: KubeMetadataResource>(
     context: &ReconcileContext,
     namespace: &str,
     cluster: &str,
-    held: &BlockedReason,
+    held: &MetadataReconcileBlocker,
 ) -> Result<(), Error> {
     for declaration in list_resources::<K>(context, namespace, cluster)
         .await?
@@ -567,7 +567,7 @@ async fn report_missing_for_kind<K: KubeMetadataResource>(
 }
 
 /// The names that are deleted when their objects are gone, in a ConfigMap of the RocketCluster.
-struct DeletionList {
+struct MetadataDeletionList {
     written: BTreeMap<String, String>,
     topics: BTreeSet<String>,
     groups: BTreeSet<String>,
@@ -593,7 +593,7 @@ fn is_recorded_for(map: &ConfigMap, cluster: &RocketCluster) -> bool {
     uid == cluster.metadata.uid.as_ref()
 }
 
-impl DeletionList {
+impl MetadataDeletionList {
     async fn read(context: &ReconcileContext, cluster: &RocketCluster) -> Result<Self, Error> {
         let name = names::deletion_list(&cluster.name_any());
         let api = api::<ConfigMap>(context, cluster.namespace().as_deref());
@@ -624,19 +624,19 @@ impl DeletionList {
         self.topics.is_empty() && self.groups.is_empty() && self.users.is_empty()
     }
 
-    fn names_mut(&mut self, kind: MetadataKind) -> &mut BTreeSet<String> {
+    fn names_mut(&mut self, kind: MetadataResourceKind) -> &mut BTreeSet<String> {
         match kind {
-            MetadataKind::Topic => &mut self.topics,
-            MetadataKind::ConsumerGroup => &mut self.groups,
-            MetadataKind::User => &mut self.users,
+            MetadataResourceKind::Topic => &mut self.topics,
+            MetadataResourceKind::ConsumerGroup => &mut self.groups,
+            MetadataResourceKind::User => &mut self.users,
         }
     }
 
-    fn set(&mut self, kind: MetadataKind, names: BTreeSet<String>) {
+    fn set(&mut self, kind: MetadataResourceKind, names: BTreeSet<String>) {
         *self.names_mut(kind) = names;
     }
 
-    fn remove(&mut self, kind: MetadataKind, name: &str) {
+    fn remove(&mut self, kind: MetadataResourceKind, name: &str) {
         self.names_mut(kind).remove(name);
     }
 

@@ -4,8 +4,10 @@
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use operator_core::topics::{ChangeFailure, MetadataChange, MetadataEntry, MetadataTable};
-use operator_executor::RequestError;
+use operator_core::topics::{
+    BrokerMetadataEntry, BrokerMetadataTable, MetadataChangeFailure, PlannedMetadataChange,
+};
+use operator_executor::AdminRequestError;
 use protocol::body::TopicConfig;
 use remoting::RemotingClient;
 use serde_json::Value;
@@ -18,7 +20,7 @@ use crate::fixtures::{CrashPoint, FakeKube};
 /// enough.
 #[derive(Clone, Default)]
 struct FakeMetadataAdmin {
-    tables: Arc<Mutex<BTreeMap<String, MetadataTable>>>,
+    tables: Arc<Mutex<BTreeMap<String, BrokerMetadataTable>>>,
     /// Addresses that do not answer.
     away: Arc<Mutex<BTreeSet<String>>>,
     /// Calls that changed something.
@@ -29,7 +31,7 @@ impl FakeMetadataAdmin {
     fn answer<T>(
         &self,
         broker: &str,
-        answer: impl FnOnce(&mut MetadataTable) -> T,
+        answer: impl FnOnce(&mut BrokerMetadataTable) -> T,
     ) -> Result<T, String> {
         if self.away.lock().unwrap().contains(broker) {
             return Err("connection refused".to_owned());
@@ -59,7 +61,7 @@ impl FakeMetadataAdmin {
     }
 
     fn set(&self, broker: &str, topic: &str, queues: i32) {
-        let row = MetadataEntry::Topic(TopicConfig::new(topic, queues, 6));
+        let row = BrokerMetadataEntry::Topic(TopicConfig::new(topic, queues, 6));
         self.answer(broker, |table| table.insert(topic.to_owned(), row))
             .unwrap();
     }
@@ -74,9 +76,9 @@ impl MetadataAdmin for FakeMetadataAdmin {
     async fn table(
         &self,
         broker: &str,
-        _: MetadataKind,
+        _: MetadataResourceKind,
         names: &BTreeSet<String>,
-    ) -> Result<MetadataTable, RequestError> {
+    ) -> Result<BrokerMetadataTable, AdminRequestError> {
         let all = self.answer(broker, |table| {
             table
                 .iter()
@@ -84,46 +86,59 @@ impl MetadataAdmin for FakeMetadataAdmin {
                 .map(|(name, row)| (name.clone(), row.clone()))
                 .collect()
         });
-        all.map_err(RequestError::Refused)
+        all.map_err(AdminRequestError::Refused)
     }
 
-    async fn queues_in_use(&self, _: &str, _: &str) -> Result<i32, RequestError> {
+    async fn queues_in_use(&self, _: &str, _: &str) -> Result<i32, AdminRequestError> {
         Ok(0)
     }
 
-    async fn change(&self, broker: &str, change: &MetadataChange) -> Result<(), ChangeFailure> {
+    async fn change(
+        &self,
+        broker: &str,
+        change: &PlannedMetadataChange,
+    ) -> Result<(), MetadataChangeFailure> {
         self.record_write(format!("{} {}", change.broker, change.name));
         let done = self.answer(broker, |table| {
             table.insert(change.name.clone(), change.after.clone());
         });
-        let failed = |why| ChangeFailure {
+        let failed = |why| MetadataChangeFailure {
             refused: false,
             why,
         };
         done.map_err(failed)
     }
 
-    async fn delete(&self, broker: &str, _: MetadataKind, name: &str) -> Result<(), RequestError> {
+    async fn delete(
+        &self,
+        broker: &str,
+        _: MetadataResourceKind,
+        name: &str,
+    ) -> Result<(), AdminRequestError> {
         self.record_write(format!("{broker} without {name}"));
         let done = self.answer(broker, |table| {
             table.remove(name);
         });
-        done.map_err(RequestError::Refused)
+        done.map_err(AdminRequestError::Refused)
     }
 
     async fn delete_routes(
         &self,
         _: &str,
         _: &str,
-        _: MetadataKind,
+        _: MetadataResourceKind,
         _: &str,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminRequestError> {
         Ok(())
     }
 }
 
 /// A cluster with two broker groups, whose masters have the addresses `a` and `b`.
-fn setup() -> (FakeKube, Arc<FakeMetadataAdmin>, Arc<MetadataContext>) {
+fn setup() -> (
+    FakeKube,
+    Arc<FakeMetadataAdmin>,
+    Arc<MetadataReconcileContext>,
+) {
     let fake = FakeKube::default();
     fake.user_applies("demo", json!({"mode": "multi-master"}));
     let broker = |name: &str, address: &str| json!({"name": name, "pod": format!("demo-{name}-0"), "role": "Master", "address": address, "ready": true, "registered": true, "upToDate": true});
@@ -137,8 +152,8 @@ fn setup() -> (FakeKube, Arc<FakeMetadataAdmin>, Arc<MetadataContext>) {
 }
 
 /// A new operator process.
-fn shared(fake: &FakeKube, memory: &Arc<FakeMetadataAdmin>) -> Arc<MetadataContext> {
-    Arc::new(MetadataContext {
+fn shared(fake: &FakeKube, memory: &Arc<FakeMetadataAdmin>) -> Arc<MetadataReconcileContext> {
+    Arc::new(MetadataReconcileContext {
         context: fake.context(),
         brokers: memory.clone(),
     })
@@ -158,7 +173,10 @@ fn apply(fake: &FakeKube, plural: &str, name: &str, spec: Value) {
     fake.insert(plural, object);
 }
 
-async fn reconcile_once(fake: &FakeKube, shared: &Arc<MetadataContext>) -> Result<Action, Error> {
+async fn reconcile_once(
+    fake: &FakeKube,
+    shared: &Arc<MetadataReconcileContext>,
+) -> Result<Action, Error> {
     let object = fake.get("rocketclusters", "demo").unwrap();
     reconcile(
         Arc::new(serde_json::from_value(object).unwrap()),
@@ -349,7 +367,7 @@ async fn a_paused_cluster_changes_no_topic() {
 }
 
 /// Lets the other controller look at the cluster, which now has users.
-async fn with_users(fake: &FakeKube, shared: &Arc<MetadataContext>) {
+async fn with_users(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>) {
     fake.edit("rocketclusters", "demo", |o| {
         o["spec"]["security"] = json!({"authentication": {}});
     });
@@ -415,8 +433,8 @@ async fn a_user_gets_a_secret_and_goes_with_its_object() {
     }
 
     // Somebody gives the user more permissions.
-    let more = |table: &mut MetadataTable| {
-        let Some(MetadataEntry::User(user)) = table.get_mut("billing") else {
+    let more = |table: &mut BrokerMetadataTable| {
+        let Some(BrokerMetadataEntry::User(user)) = table.get_mut("billing") else {
             panic!("no user")
         };
         user.info.user_type = Some("Super".to_owned());
@@ -535,7 +553,11 @@ async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
 const USER_SECRET: &str = "billing-rocketmq-user";
 
 /// A cluster with the RocketUser `billing`.
-async fn setup_with_user() -> (FakeKube, Arc<FakeMetadataAdmin>, Arc<MetadataContext>) {
+async fn setup_with_user() -> (
+    FakeKube,
+    Arc<FakeMetadataAdmin>,
+    Arc<MetadataReconcileContext>,
+) {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
     apply(&fake, "rocketusers", "billing", json!({"cluster": "demo"}));

@@ -11,10 +11,10 @@ use operator_core::api::{GROUP, RocketCluster, VERSION};
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
 use operator_core::names;
 use operator_core::security::{self, PASSWORD, SecretData, USERNAME};
-use operator_core::topics::{DesiredMetadata, MetadataKind, initial_user};
+use operator_core::topics::{DesiredMetadata, MetadataResourceKind, initial_user};
 use tokio::time::Instant;
 
-use super::{ListedResources, MetadataContext, masters};
+use super::{ListedMetadataResources, MetadataReconcileContext, masters};
 use crate::controller::secrets;
 use crate::error::{Error, KubeResultExt};
 
@@ -50,9 +50,9 @@ impl UserSecretCache {
 /// Adds the passwords to the users of a cluster, and the cluster's first user. Makes the Secrets
 /// that are missing.
 pub(super) async fn add_passwords(
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
-    users: &mut ListedResources,
+    users: &mut ListedMetadataResources,
 ) -> Result<(), Error> {
     let context = &shared.context;
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
@@ -93,7 +93,7 @@ pub(super) async fn add_passwords(
 }
 
 async fn ensure_user_secret(
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
     api: &Api<Secret>,
     cluster: &RocketCluster,
     user: &DesiredMetadata,
@@ -158,7 +158,7 @@ fn is_leftover(secret: &Secret, live_uids: &BTreeSet<String>) -> bool {
 
 /// The password that the brokers have for a user. An error if none has one and not all were asked.
 async fn password(
-    shared: &MetadataContext,
+    shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
     user: &str,
 ) -> Result<Option<String>, String> {
@@ -169,7 +169,7 @@ async fn password(
         let table = match master {
             Ok(address) => shared
                 .brokers
-                .table(address, MetadataKind::User, &names)
+                .table(address, MetadataResourceKind::User, &names)
                 .await
                 .map_err(|error| error.to_string()),
             Err(why) => Err(why),

@@ -20,7 +20,9 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::load::{DRAIN, LoadReport, LoadStats, Workload, WorkloadKind, cpu_of, report};
+use crate::load::{
+    BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, LoadGeneratorStats, cpu_of, report,
+};
 use crate::process;
 
 /// Bytes that the broker may send before they are read. It is large, so that the broker never waits
@@ -33,42 +35,42 @@ const POLL: Duration = Duration::from_secs(10);
 const INVISIBLE: Duration = Duration::from_mins(1);
 
 /// What all tasks share.
-struct SharedLoadState {
-    tally: Mutex<LoadStats>,
+struct SharedGrpcBenchState {
+    tally: Mutex<LoadGeneratorStats>,
     stopped: AtomicBool,
 }
 
 /// What a client does.
 #[derive(Clone, Copy)]
-enum GrpcOperation {
+enum GrpcWorkload {
     Send { body_size: usize },
     Receive { count: u32 },
 }
 
-pub(crate) fn run(load: &Workload, at: SocketAddr) -> Result<LoadReport> {
+pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadReport> {
     let call = match load.kind {
-        WorkloadKind::Send { body_size } => GrpcOperation::Send { body_size },
-        WorkloadKind::Pop {
+        BenchWorkloadKind::Send { body_size } => GrpcWorkload::Send { body_size },
+        BenchWorkloadKind::Pop {
             count,
             acknowledge: true,
-        } => GrpcOperation::Receive { count },
+        } => GrpcWorkload::Receive { count },
         _ => bail!("the clients for gRPC only send, or pop and acknowledge"),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let shared = Arc::new(SharedLoadState {
-            tally: Mutex::new(LoadStats::new()?),
+        let shared = Arc::new(SharedGrpcBenchState {
+            tally: Mutex::new(LoadGeneratorStats::new()?),
             stopped: AtomicBool::new(false),
         });
         let mut tasks = JoinSet::new();
         for n in 0..load.connections {
             let client =
-                GrpcClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
+                GrpcBenchClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
             client.start(load, call).await.context("the settings")?;
             for slot in 0..load.window {
-                let caller = GrpcWorker {
+                let caller = GrpcBenchWorker {
                     client: client.clone(),
                     topic: load.topic.clone(),
                     group: load.group.clone(),
@@ -81,7 +83,7 @@ pub(crate) fn run(load: &Workload, at: SocketAddr) -> Result<LoadReport> {
         tokio::time::sleep(load.warmup).await;
         let own = std::process::id();
         let (own_cpu, broker_cpu) = (process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?);
-        *shared.tally.lock() = LoadStats::new()?;
+        *shared.tally.lock() = LoadGeneratorStats::new()?;
         let from = Instant::now();
         tokio::time::sleep(load.duration).await;
         let elapsed = from.elapsed();
@@ -89,7 +91,7 @@ pub(crate) fn run(load: &Workload, at: SocketAddr) -> Result<LoadReport> {
         let broker_cpu = cpu_of(&load.broker_pids)?
             .zip(broker_cpu)
             .map(|(after, before)| after - before);
-        let tally = std::mem::replace(&mut *shared.tally.lock(), LoadStats::new()?);
+        let tally = std::mem::replace(&mut *shared.tally.lock(), LoadGeneratorStats::new()?);
         shared.stopped.store(true, Ordering::Relaxed);
         let ended = async {
             while let Some(ended) = tasks.join_next().await {
@@ -106,8 +108,8 @@ pub(crate) fn run(load: &Workload, at: SocketAddr) -> Result<LoadReport> {
 }
 
 /// One request in flight.
-struct GrpcWorker {
-    client: GrpcClient,
+struct GrpcBenchWorker {
+    client: GrpcBenchClient,
     topic: String,
     group: String,
     /// The numbers of its messages.
@@ -115,18 +117,18 @@ struct GrpcWorker {
     step: u64,
 }
 
-impl GrpcWorker {
-    async fn run(self, call: GrpcOperation, shared: Arc<SharedLoadState>) -> Result<()> {
+impl GrpcBenchWorker {
+    async fn run(self, call: GrpcWorkload, shared: Arc<SharedGrpcBenchState>) -> Result<()> {
         let body = match call {
-            GrpcOperation::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
-            GrpcOperation::Receive { .. } => Bytes::new(),
+            GrpcWorkload::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
+            GrpcWorkload::Receive { .. } => Bytes::new(),
         };
         let mut number = self.first;
         while !shared.stopped.load(Ordering::Relaxed) {
             let began = Instant::now();
             let done = match call {
-                GrpcOperation::Send { .. } => self.send(number, &body).await,
-                GrpcOperation::Receive { count } => self.receive(count).await,
+                GrpcWorkload::Send { .. } => self.send(number, &body).await,
+                GrpcWorkload::Receive { count } => self.receive(count).await,
             };
             number += self.step;
             // Without its connection, a client would fail again and again without a pause.
@@ -237,12 +239,12 @@ fn checked(status: Option<&Status>) -> Result<()> {
 
 /// A connection with one client.
 #[derive(Clone)]
-struct GrpcClient {
+struct GrpcBenchClient {
     requests: SendRequest<Bytes>,
     id: Arc<str>,
 }
 
-impl GrpcClient {
+impl GrpcBenchClient {
     async fn connect(at: SocketAddr, id: String) -> Result<Self> {
         let stream = TcpStream::connect(at)
             .await
@@ -302,10 +304,10 @@ impl GrpcClient {
 
     /// Reports the settings, and leaves the stream for commands open. Upstream's proxy wants this
     /// before anything else.
-    async fn start(&self, load: &Workload, call: GrpcOperation) -> Result<()> {
+    async fn start(&self, load: &BenchWorkload, call: GrpcWorkload) -> Result<()> {
         let topic = || Some(Resource::named(&load.topic));
         let settings = match call {
-            GrpcOperation::Send { .. } => Settings {
+            GrpcWorkload::Send { .. } => Settings {
                 client_type: Some(client_type::PRODUCER),
                 publishing: Some(Publishing {
                     topics: topic().into_iter().collect(),
@@ -313,7 +315,7 @@ impl GrpcClient {
                 }),
                 ..Settings::default()
             },
-            GrpcOperation::Receive { .. } => Settings {
+            GrpcWorkload::Receive { .. } => Settings {
                 client_type: Some(client_type::SIMPLE_CONSUMER),
                 subscription: Some(Subscription {
                     group: Some(Resource::named(&load.group)),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::MissingBrokers;
+use admin::UnresponsiveBrokers;
 use protocol::body::ProducerTableInfo;
 use protocol::version_name;
 use serde::Serialize;
@@ -14,14 +14,14 @@ use super::Pagination;
 pub(crate) struct ProducersPage {
     #[serde(flatten)]
     pub(crate) paged: Pagination,
-    pub(crate) groups: Vec<ProducerGroup>,
+    pub(crate) groups: Vec<ProducerGroupRow>,
     #[serde(flatten)]
-    pub(crate) missing: MissingBrokers,
+    pub(crate) missing: UnresponsiveBrokers,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ProducerGroup {
+pub(crate) struct ProducerGroupRow {
     pub(crate) name: String,
     pub(crate) producers: Vec<ProducerRow>,
 }

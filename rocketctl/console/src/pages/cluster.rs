@@ -6,12 +6,12 @@ use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
 use protocol::body::{ClusterInfo, DLedgerState};
 use serde::Serialize;
 
-use crate::cache::{BrokerReport, Cached};
+use crate::cache::{BrokerStatusReport, CachedAdminResponse};
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClusterPage {
-    pub(crate) groups: Vec<BrokerGroup>,
+    pub(crate) groups: Vec<BrokerGroupRow>,
     /// Brokers that are registered, and those of them that answer.
     pub(crate) brokers: usize,
     pub(crate) answering: usize,
@@ -23,18 +23,18 @@ pub(crate) struct ClusterPage {
 /// The brokers with the same name.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct BrokerGroup {
+pub(crate) struct BrokerGroupRow {
     pub(crate) cluster: String,
     pub(crate) name: String,
     pub(crate) has_master: bool,
     /// Replicas that have everything, and all replicas, without the master.
     pub(crate) in_sync: Option<(usize, usize)>,
-    pub(crate) brokers: Vec<BrokerRow>,
+    pub(crate) brokers: Vec<ClusterPageBrokerRow>,
 }
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct BrokerRow {
+pub(crate) struct ClusterPageBrokerRow {
     pub(crate) id: i64,
     pub(crate) address: String,
     #[serde(flatten)]
@@ -59,19 +59,19 @@ fn broker(
     id: i64,
     address: &str,
     standing: ReplicaRoleInfo,
-    known: &Cached<BrokerReport>,
-) -> BrokerRow {
+    known: &CachedAdminResponse<BrokerStatusReport>,
+) -> ClusterPageBrokerRow {
     let Some(report) = &known.value else {
-        return BrokerRow {
+        return ClusterPageBrokerRow {
             id,
             address: address.to_owned(),
             standing,
             failure: known.failure.clone(),
-            ..BrokerRow::default()
+            ..ClusterPageBrokerRow::default()
         };
     };
     let runtime = &report.runtime;
-    BrokerRow {
+    ClusterPageBrokerRow {
         id,
         address: address.to_owned(),
         standing,
@@ -95,7 +95,7 @@ fn broker(
 /// `reports`: by address.
 pub(crate) fn page(
     table: &ClusterInfo,
-    reports: &BTreeMap<String, Cached<BrokerReport>>,
+    reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
 ) -> ClusterPage {
     let answered = |address: &String| reports.get(address)?.value.as_ref();
     let addresses = || {
@@ -116,12 +116,12 @@ pub(crate) fn page(
 
     let mut page = ClusterPage::default();
     for (name, group) in &table.broker_addr_table {
-        let brokers: Vec<BrokerRow> = group
+        let brokers: Vec<ClusterPageBrokerRow> = group
             .broker_addrs
             .iter()
             .map(|(id, address)| {
                 let standing = standings.get(address).cloned().unwrap_or_default();
-                let unknown = Cached::default();
+                let unknown = CachedAdminResponse::default();
                 broker(
                     *id,
                     address,
@@ -133,7 +133,7 @@ pub(crate) fn page(
         let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
         page.brokers += brokers.len();
         page.answering += brokers.iter().filter(|broker| broker.answers).count();
-        page.groups.push(BrokerGroup {
+        page.groups.push(BrokerGroupRow {
             cluster: group.cluster.clone(),
             name: name.clone(),
             has_master: master.is_some(),
@@ -145,7 +145,7 @@ pub(crate) fn page(
     }
     page.groups
         .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
-    let sum = |figure: fn(&BrokerRow) -> Option<f64>| {
+    let sum = |figure: fn(&ClusterPageBrokerRow) -> Option<f64>| {
         page.groups
             .iter()
             .map(|group| &group.brokers)
@@ -159,7 +159,7 @@ pub(crate) fn page(
 }
 
 /// How many of a master's replicas have everything, as the master reports it.
-fn in_sync(master: &BrokerReport, registered: usize) -> Option<(usize, usize)> {
+fn in_sync(master: &BrokerStatusReport, registered: usize) -> Option<(usize, usize)> {
     if let Some(election) = &master.election
         && election.state == DLedgerState::Leader
     {
@@ -196,18 +196,18 @@ mod tests {
             ("commitLogMaxOffset", "9007199254740993"),
             ("commitLogMinOffset", "0"),
         ];
-        let report = BrokerReport {
+        let report = BrokerStatusReport {
             runtime: BTreeMap::from(values.map(|(key, value)| (key.to_owned(), value.to_owned())))
                 .into(),
-            ..BrokerReport::default()
+            ..BrokerStatusReport::default()
         };
-        let known = Cached {
+        let known = CachedAdminResponse {
             value: Some(Arc::new(report)),
-            ..Cached::default()
+            ..CachedAdminResponse::default()
         };
-        let dead = Cached {
+        let dead = CachedAdminResponse {
             failure: Some("no answer".to_owned()),
-            ..Cached::default()
+            ..CachedAdminResponse::default()
         };
         let reports = BTreeMap::from([("m:1".to_owned(), known), ("n:1".to_owned(), dead)]);
         let page = page(&table, &reports);

@@ -1,36 +1,36 @@
 //! Consumer groups: their members, and how far they are behind.
 
-use admin::{ConsumeProgress, GroupDescription, MissingBrokers, QueueProgressRow};
+use admin::{ConsumeProgress, GroupDescription, QueueProgressRow, UnresponsiveBrokers};
 use serde::Serialize;
 
 use super::topics::{SMALL_BACKLOG, percent};
 use super::{Pagination, rate};
-use crate::cache::Cached;
+use crate::cache::CachedAdminResponse;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct GroupListPage {
+pub(crate) struct ConsumerGroupListPage {
     #[serde(flatten)]
     pub(crate) paged: Pagination,
-    pub(crate) groups: Vec<GroupRow>,
+    pub(crate) groups: Vec<ConsumerGroupRow>,
     /// Their groups may be missing.
     #[serde(flatten)]
-    pub(crate) missing: MissingBrokers,
+    pub(crate) missing: UnresponsiveBrokers,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct GroupRow {
+pub(crate) struct ConsumerGroupRow {
     pub(crate) name: String,
     pub(crate) members: Option<usize>,
     #[serde(flatten)]
-    pub(crate) lag: ConsumerLag,
+    pub(crate) lag: ConsumerGroupLagSummary,
 }
 
 /// How far a group is behind; `None` if a broker has not answered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ConsumerLag {
+pub(crate) struct ConsumerGroupLagSummary {
     pub(crate) lag: Option<i64>,
     /// For how long the message that has waited longest has been waiting.
     pub(crate) lag_ms: Option<i64>,
@@ -43,10 +43,10 @@ pub(crate) struct ConsumerLag {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct GroupDetailPage {
+pub(crate) struct ConsumerGroupDetailPage {
     pub(crate) name: String,
     #[serde(flatten)]
-    pub(crate) lag: ConsumerLag,
+    pub(crate) lag: ConsumerGroupLagSummary,
     /// Times in milliseconds, and lags.
     pub(crate) trend: Vec<(i64, i64)>,
     #[serde(flatten)]
@@ -55,7 +55,7 @@ pub(crate) struct GroupDetailPage {
 
 /// The queues of a group. `progress`: of each broker.
 pub(crate) fn queues<'a>(
-    progress: impl Iterator<Item = &'a Cached<ConsumeProgress>>,
+    progress: impl Iterator<Item = &'a CachedAdminResponse<ConsumeProgress>>,
 ) -> Vec<QueueProgressRow> {
     let mut queues: Vec<QueueProgressRow> = progress
         .filter_map(|known| Some((known, known.value.as_ref()?)))
@@ -75,13 +75,13 @@ pub(crate) fn queues<'a>(
 }
 
 /// Sums over all brokers. `progress`: of each broker.
-pub(crate) fn lag(progress: &[&Cached<ConsumeProgress>]) -> ConsumerLag {
+pub(crate) fn lag(progress: &[&CachedAdminResponse<ConsumeProgress>]) -> ConsumerGroupLagSummary {
     let Some(now) = progress
         .iter()
         .map(|known| known.value.as_deref())
         .collect::<Option<Vec<&ConsumeProgress>>>()
     else {
-        return ConsumerLag::default();
+        return ConsumerGroupLagSummary::default();
     };
     let queues = queues(progress.iter().copied());
     let lag: i64 = queues.iter().map(|queue| queue.lag).sum();
@@ -112,7 +112,7 @@ pub(crate) fn lag(progress: &[&Cached<ConsumeProgress>]) -> ConsumerLag {
         let (at, before) = known.before.as_ref()?;
         rate((*at, consumed(before)), (known.at_ms, consumed(now)))
     });
-    ConsumerLag {
+    ConsumerGroupLagSummary {
         lag: Some(lag),
         lag_ms: waits.map(|waits| waits.into_iter().max().unwrap_or(0)),
         out_per_second: outs.sum(),
@@ -152,11 +152,11 @@ mod tests {
 
     #[test]
     fn lag_in_messages_in_time_and_its_trend() {
-        let known = Cached {
+        let known = CachedAdminResponse {
             value: Some(progress(&[(40, 100), (5, 5)], Some(7_000))),
             at_ms: 10_000,
             before: Some((0, progress(&[(0, 80), (5, 5)], None))),
-            ..Cached::default()
+            ..CachedAdminResponse::default()
         };
         let found = lag(&[&known]);
         assert_eq!((found.lag, found.lag_ms), (Some(60), Some(7_000)));
@@ -172,6 +172,9 @@ mod tests {
         );
         assert_eq!((queues[0].lag_percent, queues[1].lag_percent), (60, 0));
         // One broker is silent: the sum is unknown.
-        assert_eq!(lag(&[&known, &Cached::default()]), ConsumerLag::default());
+        assert_eq!(
+            lag(&[&known, &CachedAdminResponse::default()]),
+            ConsumerGroupLagSummary::default()
+        );
     }
 }

@@ -31,7 +31,7 @@ pub(crate) const STREAMING_LIMITS: SearchLimits = SearchLimits {
 /// A body as text.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct RenderedBody {
+pub(crate) struct RenderedMessageBody {
     /// `text`, `json`, `hex` or `unreadable`.
     pub(crate) form: &'static str,
     pub(crate) text: String,
@@ -45,17 +45,17 @@ pub(crate) struct RenderedBody {
 }
 
 /// `wanted`: a form, or nothing for the one that fits.
-pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedBody {
+pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedMessageBody {
     let compressed = message.sys_flag & protocol::message::sys_flag::COMPRESSED != 0;
-    let base = RenderedBody {
+    let base = RenderedMessageBody {
         size: message.body.len(),
         compressed,
-        ..RenderedBody::default()
+        ..RenderedMessageBody::default()
     };
     let content = match message.content(MAX_CONTENT) {
         Ok(content) => content,
         Err(why) => {
-            return RenderedBody {
+            return RenderedMessageBody {
                 form: "unreadable",
                 binary: true,
                 text: match why {
@@ -72,7 +72,7 @@ pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedB
     let text = std::str::from_utf8(&content).ok();
     let binary = text.is_none_or(|text| text.contains('\0'));
     let cut = content.len() > most;
-    let base = RenderedBody {
+    let base = RenderedMessageBody {
         binary,
         cut,
         ..base
@@ -86,7 +86,7 @@ pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedB
             };
             let json = wanted != "text" && content.len() <= most && is_json();
             let indented = json.then(|| indent(text, MAX_INDENTED * most)).flatten();
-            RenderedBody {
+            RenderedMessageBody {
                 form: if json { "json" } else { "text" },
                 text: escape_control_chars(
                     &indented.unwrap_or_else(|| begin(text, most).to_owned()),
@@ -97,7 +97,7 @@ pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedB
         _ => {
             // A line of hex is five times as long as its bytes.
             let most = most / 4;
-            RenderedBody {
+            RenderedMessageBody {
                 form: "hex",
                 text: hex(&content[..content.len().min(most)]),
                 cut: content.len() > most,
@@ -222,7 +222,7 @@ pub(crate) struct MessageRow {
     pub(crate) reconsume_times: i32,
     /// For retries and dead letters: the topic that the message came from.
     pub(crate) origin: Option<String>,
-    pub(crate) preview: RenderedBody,
+    pub(crate) preview: RenderedMessageBody,
 }
 
 pub(crate) fn row(broker: &str, message: &MessageExt) -> MessageRow {
@@ -243,7 +243,7 @@ pub(crate) fn row(broker: &str, message: &MessageExt) -> MessageRow {
     }
 }
 
-pub(crate) type SearchResults = admin::SearchResults<MessageRow>;
+pub(crate) type MessageSearchResults = admin::MessageSearchResults<MessageRow>;
 
 /// One message, with everything that is known of it.
 #[derive(Debug, Serialize)]
@@ -257,7 +257,7 @@ pub(crate) struct MessageDetailPage {
     pub(crate) born_host: String,
     pub(crate) store_host: String,
     pub(crate) properties: BTreeMap<String, String>,
-    pub(crate) body: RenderedBody,
+    pub(crate) body: RenderedMessageBody,
     pub(crate) groups: Vec<MessageTrack>,
 }
 

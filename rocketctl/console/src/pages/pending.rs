@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use admin::MissingBrokers;
+use admin::UnresponsiveBrokers;
 use serde::Serialize;
 
-use crate::cache::{BrokerReport, DELAY_TOPIC, HALF_TOPIC, PendingMessageStats};
+use crate::cache::{BrokerStatusReport, DELAY_TOPIC, HALF_TOPIC, PendingMessageStats};
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -20,7 +20,7 @@ pub(crate) struct PendingMessagesPage {
     pub(crate) levels: Option<Vec<DelayLevelRow>>,
     pub(crate) transactions: Vec<PendingTransactionsRow>,
     #[serde(flatten)]
-    pub(crate) missing: MissingBrokers,
+    pub(crate) missing: UnresponsiveBrokers,
     pub(crate) delay_topic: &'static str,
     pub(crate) half_topic: &'static str,
 }
@@ -53,10 +53,11 @@ pub(crate) struct PendingTransactionsRow {
 }
 
 /// What a master has answered. If it has not: whether it refuses to.
-pub(crate) type MasterResponses<'a> = Result<(&'a BrokerReport, &'a PendingMessageStats), bool>;
+pub(crate) type MasterPendingStatsResult<'a> =
+    Result<(&'a BrokerStatusReport, &'a PendingMessageStats), bool>;
 
 /// `brokers`: by name.
-pub(crate) fn page(brokers: &[(String, MasterResponses<'_>)]) -> PendingMessagesPage {
+pub(crate) fn page(brokers: &[(String, MasterPendingStatsResult<'_>)]) -> PendingMessagesPage {
     let mut topics: BTreeMap<&str, i64> = BTreeMap::new();
     let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
     let mut has_timers = false;
@@ -124,7 +125,10 @@ pub(crate) fn page(brokers: &[(String, MasterResponses<'_>)]) -> PendingMessages
 
 /// The messages of each level that wait. A broker tells the progress of a level, as
 /// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only when it has delivered one of its messages.
-fn waiting(report: &BrokerReport, held: &PendingMessageStats) -> impl Iterator<Item = (u32, i64)> {
+fn waiting(
+    report: &BrokerStatusReport,
+    held: &PendingMessageStats,
+) -> impl Iterator<Item = (u32, i64)> {
     held.levels
         .iter()
         .flat_map(|levels| levels.offset_table.iter())
@@ -151,13 +155,13 @@ mod tests {
 
     #[test]
     fn sums_are_over_all_masters_or_unknown() {
-        let report = BrokerReport {
+        let report = BrokerStatusReport {
             runtime: BTreeMap::from(
                 [("scheduleMessageOffset_2", "5,9"), ("runtime", "1")]
                     .map(|(key, value)| (key.to_owned(), value.to_owned())),
             )
             .into(),
-            ..BrokerReport::default()
+            ..BrokerStatusReport::default()
         };
         let queue = |id, min_offset, max_offset| {
             let offsets = TopicOffset {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use admin::MissingBrokers;
+use admin::UnresponsiveBrokers;
 use protocol::body::{MessageQueue, TopicConfig, TopicStatsTable};
 use serde::Serialize;
 
 use super::{Pagination, TopicKind, rate};
-use crate::cache::{Cached, missing_brokers};
+use crate::cache::{CachedAdminResponse, missing_brokers};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -36,7 +36,7 @@ pub(crate) struct TopicTotals {
     pub(crate) in_per_second: Option<f64>,
     pub(crate) last_message_ms: Option<i64>,
     #[serde(flatten)]
-    pub(crate) missing: MissingBrokers,
+    pub(crate) missing: UnresponsiveBrokers,
 }
 
 #[derive(Debug, Serialize)]
@@ -94,7 +94,7 @@ const HOT_RATE: f64 = 1.0;
 
 /// The queues of a topic. `stats`: by broker name. `behind`: the backlog of the chosen group.
 pub(crate) fn queues(
-    stats: &BTreeMap<String, Cached<TopicStatsTable>>,
+    stats: &BTreeMap<String, CachedAdminResponse<TopicStatsTable>>,
     behind: &BTreeMap<MessageQueue, i64>,
 ) -> Vec<TopicQueueRow> {
     let mut queues = Vec::new();
@@ -157,9 +157,9 @@ pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
 /// `asked`: the brokers of the topic's route.
 pub(crate) fn sums<'a>(
     asked: impl Iterator<Item = &'a String>,
-    stats: &BTreeMap<String, Cached<TopicStatsTable>>,
+    stats: &BTreeMap<String, CachedAdminResponse<TopicStatsTable>>,
 ) -> TopicTotals {
-    let none = Cached::default();
+    let none = CachedAdminResponse::default();
     let missing = missing_brokers(asked.map(|broker| (broker, stats.get(broker).unwrap_or(&none))));
     let queues = queues(stats, &BTreeMap::new());
     let complete = missing.silent.is_empty();
@@ -200,11 +200,11 @@ mod tests {
 
     #[test]
     fn a_hot_queue_is_named_and_silent_brokers_make_sums_unknown() {
-        let known = Cached {
+        let known = CachedAdminResponse {
             value: Some(table(&[10, 10, 10, 1_000])),
             at_ms: 12_000,
             before: Some((2_000, table(&[0, 0, 0, 0]))),
-            ..Cached::default()
+            ..CachedAdminResponse::default()
         };
         let stats = BTreeMap::from([("a".to_owned(), known)]);
         let queues = queues(

@@ -10,11 +10,11 @@ use serde::Serialize;
 
 use super::check_name;
 use super::messages::{find, read};
-use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
-use super::request_context::{PageError, RequestContext};
+use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
+use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{PRODUCER, encoded, route, stats};
-use crate::cache::{CacheReader, LIST_TTL};
-use crate::pages::messages::SearchResults;
+use crate::cache::{CachedAdminClient, LIST_TTL};
+use crate::pages::messages::MessageSearchResults;
 use crate::pages::{Pagination, topics};
 
 /// Messages that are sent again at once.
@@ -38,7 +38,7 @@ struct DeadLetterGroupRow {
 }
 
 async fn sums(
-    cache: &CacheReader,
+    cache: &CachedAdminClient,
     names: &BTreeSet<String>,
     topic: String,
 ) -> Option<topics::TopicTotals> {
@@ -52,11 +52,11 @@ async fn sums(
     ))
 }
 
-pub(super) async fn list(visit: RequestContext) -> Response {
+pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let known = cache.topics().await;
     let Some(names) = known.value else {
-        return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
+        return ConsolePageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
     // Each group has a topic for retries; it is interesting only if something has failed.
     let groups = |kind: &'static str| {
@@ -91,10 +91,10 @@ struct DeadLetterDetailPage {
     kind: &'static str,
     topic: String,
     #[serde(flatten)]
-    found: SearchResults,
+    found: MessageSearchResults,
 }
 
-pub(super) async fn detail(Path(group): Path<String>, visit: RequestContext) -> Response {
+pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestContext) -> Response {
     let (kind, prefix) = match visit.get("kind") {
         "retries" => ("retries", RETRY_GROUP_TOPIC_PREFIX),
         _ => ("dead", DLQ_GROUP_TOPIC_PREFIX),
@@ -105,7 +105,7 @@ pub(super) async fn detail(Path(group): Path<String>, visit: RequestContext) -> 
         Ok(route) => find(&visit, &route, &topic).await,
         // Nothing has failed yet.
         Err(_) if check_name(&group).is_ok() && cache.masters().await.is_ok() => {
-            Ok(SearchResults::default())
+            Ok(MessageSearchResults::default())
         }
         Err(problem) => Err(problem),
     };
@@ -124,10 +124,10 @@ pub(super) async fn detail(Path(group): Path<String>, visit: RequestContext) -> 
 }
 
 /// Sends messages again: to their topic, or only to this group.
-pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -> Response {
+pub(super) async fn resend(Path(group): Path<String>, change: ConsoleMutationRequest) -> Response {
     let mut chosen: Vec<&str> = change.all("message").collect();
     if chosen.is_empty() || chosen.len() > MAX_SENT {
-        return PageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
+        return ConsolePageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
             .show(&change.visit);
     }
     if let Err(problem) = check_name(&group) {
@@ -144,7 +144,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -
     let mut results = Vec::new();
     for place in chosen {
         let sent = resend_one(&change.visit, &cache, &group, place, for_all).await;
-        results.push(MutationOutcome::new(place, sent));
+        results.push(ConsoleMutationOutcome::new(place, sent));
     }
     let back = format!("/letters/{}", encoded(&group));
     change.results(&MutationResultsPage::new("Resend", &group, back, results))
@@ -152,8 +152,8 @@ pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -
 
 /// `place`: topic, broker, queue and offset, separated by slashes.
 async fn resend_one(
-    visit: &RequestContext,
-    cache: &CacheReader,
+    visit: &ConsoleRequestContext,
+    cache: &CachedAdminClient,
     group: &str,
     place: &str,
     for_all: bool,

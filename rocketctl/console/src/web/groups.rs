@@ -11,17 +11,17 @@ use serde::Serialize;
 
 use super::check_name;
 use super::locale::DisplayLocale;
-use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
-use super::request_context::{PageError, RequestContext};
+use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
+use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
-use crate::cache::{CacheReader, DETAIL_TTL, LIST_TTL};
+use crate::cache::{CachedAdminClient, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
-pub(super) async fn list(visit: RequestContext) -> Response {
+pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let (names, missing) = match cache.groups().await {
         Ok(found) => found,
-        Err(why) => return PageError::offline(&why).show(&visit),
+        Err(why) => return ConsolePageError::offline(&why).show(&visit),
     };
     let all = !visit.get("all").is_empty();
     let names = names
@@ -52,13 +52,13 @@ pub(super) async fn list(visit: RequestContext) -> Response {
                 .collect::<BTreeSet<_>>()
                 .len()
         });
-        groups::GroupRow {
+        groups::ConsumerGroupRow {
             name: name.clone(),
             members: clients,
             lag: groups::lag(&progress.iter().collect::<Vec<_>>()),
         }
     });
-    let page = groups::GroupListPage {
+    let page = groups::ConsumerGroupListPage {
         groups: join_all(rows).await,
         missing,
         paged,
@@ -66,12 +66,15 @@ pub(super) async fn list(visit: RequestContext) -> Response {
     visit.show("groups.html", &page)
 }
 
-async fn page(cache: &CacheReader, name: &str) -> Result<groups::GroupDetailPage, PageError> {
+async fn page(
+    cache: &CachedAdminClient,
+    name: &str,
+) -> Result<groups::ConsumerGroupDetailPage, ConsolePageError> {
     check_name(name)?;
     let masters = cache
         .masters()
         .await
-        .map_err(|why| PageError::offline(&why))?;
+        .map_err(|why| ConsolePageError::offline(&why))?;
     let each = masters.iter().map(async |(_, address)| {
         futures::join!(
             cache.progress(address, name, DETAIL_TTL),
@@ -109,9 +112,11 @@ async fn page(cache: &CacheReader, name: &str) -> Result<groups::GroupDetailPage
             },
         )
         .await
-        .ok_or_else(|| PageError::not_found(format!("No broker has the consumer group {name}.")))?;
+        .ok_or_else(|| {
+            ConsolePageError::not_found(format!("No broker has the consumer group {name}."))
+        })?;
     let lag = groups::lag(&progress);
-    Ok(groups::GroupDetailPage {
+    Ok(groups::ConsumerGroupDetailPage {
         name: name.to_owned(),
         trend: cache.trend(name.to_owned(), lag.lag),
         lag,
@@ -119,7 +124,7 @@ async fn page(cache: &CacheReader, name: &str) -> Result<groups::GroupDetailPage
     })
 }
 
-pub(super) async fn detail(Path(name): Path<String>, visit: RequestContext) -> Response {
+pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContext) -> Response {
     match page(&visit.cluster.reader(), &name).await {
         Ok(page) => visit.show("group.html", &page),
         Err(problem) => problem.show(&visit),
@@ -139,7 +144,7 @@ fn reset_target(text: &str, locale: &DisplayLocale) -> Option<OffsetResetTarget>
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ResetPreviewPage {
+struct OffsetResetPreviewPage {
     group: String,
     /// Topics that the group consumes.
     topics: Vec<String>,
@@ -153,7 +158,10 @@ struct ResetPreviewPage {
     online: bool,
 }
 
-pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestContext) -> Response {
+pub(super) async fn preview_reset(
+    Path(group): Path<String>,
+    visit: ConsoleRequestContext,
+) -> Response {
     let cache = visit.cluster.reader();
     let known = match page(&cache, &group).await {
         Ok(page) => page.group,
@@ -177,7 +185,7 @@ pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestConte
         "time" => visit.get("time"),
         to => to,
     };
-    let mut preview = ResetPreviewPage {
+    let mut preview = OffsetResetPreviewPage {
         group: group.clone(),
         topics: topics.into_iter().collect(),
         topic: topic.clone(),
@@ -192,7 +200,7 @@ pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestConte
         return visit.show("reset.html", &preview);
     }
     let Some(place) = reset_target(to, visit.locale()) else {
-        return PageError::no_time().show(&visit);
+        return ConsolePageError::no_time().show(&visit);
     };
     // A relative time must not move between the preview and the reset.
     if let OffsetResetTarget::Time(ms) = place {
@@ -214,16 +222,15 @@ pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestConte
             preview.steps = steps;
             visit.show("reset.html", &preview)
         }
-        Err(error) => {
-            PageError::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string()).show(&visit)
-        }
+        Err(error) => ConsolePageError::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string())
+            .show(&visit),
     }
 }
 
-pub(super) async fn reset(Path(group): Path<String>, change: MutationRequest) -> Response {
+pub(super) async fn reset(Path(group): Path<String>, change: ConsoleMutationRequest) -> Response {
     let (topic, visit) = (change.get("topic"), &change.visit);
     let Some(place) = reset_target(change.get("to"), visit.locale()) else {
-        return PageError::no_time().show(visit);
+        return ConsolePageError::no_time().show(visit);
     };
     let cache = visit.cluster.reader();
     let route = match check_name(&group) {
@@ -243,9 +250,9 @@ pub(super) async fn reset(Path(group): Path<String>, change: MutationRequest) ->
         match outcome {
             Ok(queues) => results.extend(queues.into_iter().map(|reset| {
                 let target = format!("{broker} {}", reset.queue.queue_id);
-                MutationOutcome::new(target, Ok::<_, AdminError>(reset.offset.to_string()))
+                ConsoleMutationOutcome::new(target, Ok::<_, AdminError>(reset.offset.to_string()))
             })),
-            Err(error) => results.push(MutationOutcome::new(broker, Err(error))),
+            Err(error) => results.push(ConsoleMutationOutcome::new(broker, Err(error))),
         }
     }
     visit.cluster.invalidate(&group);

@@ -13,7 +13,7 @@ use minijinja::value::ValueKind;
 use minijinja::{Environment, Value};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Language {
+pub(super) enum ConsoleLanguage {
     English,
     Chinese,
 }
@@ -29,7 +29,7 @@ static CHINESE: LazyLock<HashMap<&'static str, &'static str>> = LazyLock::new(||
     table
 });
 
-impl Language {
+impl ConsoleLanguage {
     /// The first known language of a list such as `fr, zh-CN;q=0.8, en`.
     pub(super) fn choose(wanted: &str) -> Self {
         let known = wanted
@@ -60,7 +60,7 @@ impl Language {
 /// Who reads the page, and when.
 #[derive(Clone, Debug)]
 pub(super) struct DisplayLocale {
-    pub(super) language: Language,
+    pub(super) language: ConsoleLanguage,
     pub(super) zone: TimeZone,
     pub(super) now_ms: i64,
 }
@@ -269,7 +269,7 @@ mod tests {
     use super::super::request_context::TEMPLATES;
     use super::*;
 
-    fn reader(language: Language) -> DisplayLocale {
+    fn reader(language: ConsoleLanguage) -> DisplayLocale {
         DisplayLocale {
             language,
             zone: TimeZone::UTC,
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn numbers_stay_exact_and_unknown_is_not_zero() {
         let mut templates = Environment::new();
-        reader(Language::English).add_to(&mut templates);
+        reader(ConsoleLanguage::English).add_to(&mut templates);
         let show = |template: &str| {
             let context = minijinja::context! { n => i64::MAX, none => None::<i64>, at => 1_699_999_000_000_i64 };
             templates
@@ -324,12 +324,15 @@ mod tests {
 
     #[test]
     fn times_are_read_in_the_zone_of_the_reader() {
-        let reader = reader(Language::Chinese);
+        let reader = reader(ConsoleLanguage::Chinese);
         assert_eq!(reader.parse("-2h"), Some(reader.now_ms - 7_200_000));
         assert_eq!(reader.parse("2023-11-14T22:13"), Some(1_699_999_980_000));
         assert_eq!(reader.parse("2023-11-14 22:13:20"), Some(reader.now_ms));
         assert_eq!(reader.parse("soon"), None);
         assert_eq!(reader.ago(reader.now_ms - 3_700_000), "1 小时前");
-        assert_eq!(Language::choose("fr, zh-CN;q=0.8, en"), Language::Chinese);
+        assert_eq!(
+            ConsoleLanguage::choose("fr, zh-CN;q=0.8, en"),
+            ConsoleLanguage::Chinese
+        );
     }
 }

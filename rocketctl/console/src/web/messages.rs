@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use admin::{
-    MAX_CONTENT, MessageExt, MessageSearch, SearchCriteria, select_broker_addr, track_type,
+    MAX_CONTENT, MessageExt, MessageSearch, MessageSearchCriteria, select_broker_addr, track_type,
 };
 use axum::body::Body;
 use axum::extract::Path;
@@ -16,12 +16,12 @@ use futures::stream::{self, StreamExt};
 use protocol::body::{ConsumeStats, ConsumerConnection, MessageQueue, TopicRouteData};
 use serde::Serialize;
 
-use super::mutation::MutationRequest;
-use super::request_context::{PageError, RequestContext, internal_error};
+use super::mutation::ConsoleMutationRequest;
+use super::request_context::{ConsolePageError, ConsoleRequestContext, internal_error};
 use super::topics::route;
-use crate::cache::{CacheReader, LIST_TTL, SEARCHES};
+use crate::cache::{CachedAdminClient, LIST_TTL, SEARCHES};
 use crate::pages::messages::{
-    self, LIMITS, MAX_DISPLAY_BYTES, MessageTrack, STREAMING_LIMITS, SearchResults,
+    self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, MessageTrack, STREAMING_LIMITS,
 };
 
 /// Fields of the form that a kept search has. A relative time such as -1h stays relative.
@@ -43,27 +43,32 @@ struct MessageSearchPage {
     /// Searches that somebody has kept: names, and the parameters of this page.
     kept: BTreeMap<String, String>,
     #[serde(flatten)]
-    found: SearchResults,
+    found: MessageSearchResults,
 }
 
 /// Reads the newest messages as the parameters of the page say.
 pub(super) async fn find(
-    visit: &RequestContext,
+    visit: &ConsoleRequestContext,
     route: &TopicRouteData,
     topic: &str,
-) -> Result<SearchResults, PageError> {
+) -> Result<MessageSearchResults, ConsolePageError> {
     let wanted = search_criteria(visit)?;
     let admin = visit.cluster.admin();
     let search = MessageSearch::begin(admin, route, topic, wanted, LIMITS, messages::row).await;
     Ok(search.finish(admin).await)
 }
 
-fn search_criteria(visit: &RequestContext) -> Result<SearchCriteria, PageError> {
+fn search_criteria(
+    visit: &ConsoleRequestContext,
+) -> Result<MessageSearchCriteria, ConsolePageError> {
     let time = |name: &str, otherwise: i64| match visit.get(name) {
         "" => Ok(otherwise),
-        text => visit.locale().parse(text).ok_or_else(PageError::no_time),
+        text => visit
+            .locale()
+            .parse(text)
+            .ok_or_else(ConsolePageError::no_time),
     };
-    Ok(SearchCriteria {
+    Ok(MessageSearchCriteria {
         tag: visit.get("tag").to_owned(),
         text: visit.get("text").to_owned(),
         from_ms: time("from", 0)?,
@@ -74,7 +79,7 @@ fn search_criteria(visit: &RequestContext) -> Result<SearchCriteria, PageError> 
     })
 }
 
-pub(super) async fn search(visit: RequestContext) -> Response {
+pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
     let topic = visit.get("topic").to_owned();
     let kept = visit.cluster.reader().saved_searches().await.value;
     let kept = kept.map(|kept| BTreeMap::clone(&kept)).unwrap_or_default();
@@ -98,7 +103,7 @@ pub(super) async fn search(visit: RequestContext) -> Response {
                         done: true,
                         topic,
                         kept,
-                        found: SearchResults::default(),
+                        found: MessageSearchResults::default(),
                     };
                     stream_results(visit, &route, page, wanted)
                 }
@@ -128,11 +133,11 @@ pub(super) async fn search(visit: RequestContext) -> Response {
 }
 
 /// Keeps the search of this page for all users under a name, or forgets the one with this name.
-pub(super) async fn save_search(change: MutationRequest) -> Response {
+pub(super) async fn save_search(change: ConsoleMutationRequest) -> Response {
     let name = change.get("name");
     if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
         let why = "A name has 1 to 64 characters.";
-        return PageError::bad_request(why).show(&change.visit);
+        return ConsolePageError::bad_request(why).show(&change.visit);
     }
     let admin = change.visit.cluster.admin();
     let query: BTreeMap<_, _> = SEARCH_FIELDS
@@ -151,7 +156,7 @@ pub(super) async fn save_search(change: MutationRequest) -> Response {
     change.visit.cluster.invalidate("");
     match done {
         Ok(()) => change.visit.redirect(change.get("back")),
-        Err(error) => PageError::offline(&error.to_string()).show(&change.visit),
+        Err(error) => ConsolePageError::offline(&error.to_string()).show(&change.visit),
     }
 }
 
@@ -159,17 +164,17 @@ pub(super) async fn save_search(change: MutationRequest) -> Response {
 /// the number of those that were read, and its end. When the browser stops loading, the search is
 /// dropped.
 fn stream_results(
-    visit: RequestContext,
+    visit: ConsoleRequestContext,
     route: &TopicRouteData,
     page: MessageSearchPage,
-    wanted: SearchCriteria,
+    wanted: MessageSearchCriteria,
 ) -> Response {
     let begin = match visit.render("messages.html", &page) {
         Ok(text) => text.split(MORE).next().unwrap_or_default().to_owned(),
         Err(error) => return internal_error(&error),
     };
     let headers = visit.headers();
-    let running = StreamingSearch {
+    let running = StreamingMessageSearch {
         route: route.clone(),
         wanted,
         search: None,
@@ -187,11 +192,11 @@ fn stream_results(
 const MORE: &str = "<!-- more -->";
 
 /// A search whose page is being sent.
-struct StreamingSearch {
-    visit: RequestContext,
+struct StreamingMessageSearch {
+    visit: ConsoleRequestContext,
     page: MessageSearchPage,
     route: TopicRouteData,
-    wanted: SearchCriteria,
+    wanted: MessageSearchCriteria,
     search: Option<MessageSearch<messages::MessageRow>>,
     /// Messages that were sent.
     sent: usize,
@@ -199,13 +204,13 @@ struct StreamingSearch {
 
 /// What was found since the last part of the page.
 #[derive(Serialize)]
-struct SearchUpdate<'a> {
+struct MessageSearchUpdate<'a> {
     messages: &'a [messages::MessageRow],
     read: usize,
     ends: bool,
 }
 
-impl StreamingSearch {
+impl StreamingMessageSearch {
     /// The next part of the page, and the search if it goes on.
     async fn next(mut self) -> (String, Option<Self>) {
         let admin = self.visit.cluster.admin();
@@ -227,7 +232,7 @@ impl StreamingSearch {
         };
         let found = self.search.as_ref().map(|search| &search.found);
         let messages = found.map_or(&[][..], |found| &found.messages);
-        let news = SearchUpdate {
+        let news = MessageSearchUpdate {
             messages: messages.get(self.sent..).unwrap_or_default(),
             read: found.map_or(0, |found| found.read),
             ends,
@@ -256,24 +261,27 @@ impl StreamingSearch {
     }
 }
 
-type MessagePath = Path<(String, String, i32, i64)>;
+type MessageUrlParams = Path<(String, String, i32, i64)>;
 
 /// The message at a place in a queue.
 pub(super) async fn read(
-    visit: &RequestContext,
-    cache: &CacheReader,
+    visit: &ConsoleRequestContext,
+    cache: &CachedAdminClient,
     (topic, broker, queue, offset): &(String, String, i32, i64),
-) -> Result<(TopicRouteData, MessageExt), PageError> {
+) -> Result<(TopicRouteData, MessageExt), ConsolePageError> {
     let route = route(cache, topic).await?;
-    let message = visit.cluster.admin().message_at(&route, &MessageQueue::new(topic, broker, *queue), *offset).await.map_err(|error| PageError::new(StatusCode::BAD_GATEWAY, error.to_string()))?.ok_or_else(|| {
-        PageError::not_found(
+    let message = visit.cluster.admin().message_at(&route, &MessageQueue::new(topic, broker, *queue), *offset).await.map_err(|error| ConsolePageError::new(StatusCode::BAD_GATEWAY, error.to_string()))?.ok_or_else(|| {
+        ConsolePageError::not_found(
             "There is no such message. It may be deleted, as it was older than the retention time.",
         )
     })?;
     Ok((route, message))
 }
 
-pub(super) async fn detail(Path(place): MessagePath, visit: RequestContext) -> Response {
+pub(super) async fn detail(
+    Path(place): MessageUrlParams,
+    visit: ConsoleRequestContext,
+) -> Response {
     let cache = visit.cluster.reader();
     let (route, message) = match read(&visit, &cache, &place).await {
         Ok(found) => found,
@@ -338,7 +346,10 @@ fn state(
 }
 
 /// The whole body as a file.
-pub(super) async fn content(Path(place): MessagePath, visit: RequestContext) -> Response {
+pub(super) async fn content(
+    Path(place): MessageUrlParams,
+    visit: ConsoleRequestContext,
+) -> Response {
     let message = match read(&visit, &visit.cluster.reader(), &place).await {
         Ok((_, message)) => message,
         Err(problem) => return problem.show(&visit),
@@ -367,25 +378,26 @@ mod tests {
     use remoting::{ClientConfig, RemotingClient};
 
     use super::super::request_context::Templates;
-    use super::super::sign_in::SessionStore;
-    use super::super::{AppState, ConsoleSettings};
+    use super::super::sign_in::ConsoleSessionStore;
+    use super::super::{ConsoleAppState, ConsoleSettings};
     use super::*;
-    use crate::cache::ClusterCache;
+    use crate::cache::ConsoleClusterCache;
     use crate::pages::pending;
 
-    async fn visit(address: &str) -> RequestContext {
+    async fn visit(address: &str) -> ConsoleRequestContext {
         let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
-        let app = Arc::new(AppState {
-            cluster: Arc::new(ClusterCache::new(admin)),
+        let app = Arc::new(ConsoleAppState {
+            cluster: Arc::new(ConsoleClusterCache::new(admin)),
             settings: ConsoleSettings::default(),
             templates: Templates::new(),
             token: String::new(),
             local: true,
-            sessions: SessionStore::default(),
-            by_proxy: super::super::proxy::ProxyUserCache::default(),
+            sessions: ConsoleSessionStore::default(),
+            by_proxy: super::super::proxy::AuthProxyUserCache::default(),
         });
         let request = Request::get(address).body(()).unwrap();
-        let Ok(visit) = RequestContext::from_request_parts(&mut request.into_parts().0, &app).await;
+        let Ok(visit) =
+            ConsoleRequestContext::from_request_parts(&mut request.into_parts().0, &app).await;
         visit
     }
 

@@ -33,9 +33,9 @@ use axum::routing::{get, post};
 use tokio::net::TcpListener;
 
 pub use self::proxy::{AuthProxy, HeaderName, IpNet, network};
-use self::request_context::{JsonRequested, PageError, PathPrefix, Templates};
-use self::sign_in::SessionStore;
-use crate::cache::ClusterCache;
+use self::request_context::{ConsolePageError, ConsoleUrlPrefix, JsonRequested, Templates};
+use self::sign_in::ConsoleSessionStore;
+use crate::cache::ConsoleClusterCache;
 
 /// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its
 /// dashboard.
@@ -59,16 +59,16 @@ pub struct ConsoleSettings {
     pub path: String,
 }
 
-struct AppState {
-    cluster: Arc<ClusterCache>,
+struct ConsoleAppState {
+    cluster: Arc<ConsoleClusterCache>,
     settings: ConsoleSettings,
     templates: Templates,
     /// Only pages of this process know it, so other sites cannot send forms.
     token: String,
     /// Whether only this computer reaches the console.
     local: bool,
-    sessions: SessionStore,
-    by_proxy: proxy::ProxyUserCache,
+    sessions: ConsoleSessionStore,
+    by_proxy: proxy::AuthProxyUserCache,
 }
 
 /// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is
@@ -80,14 +80,14 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let address = listener.local_addr()?;
-    let app = Arc::new(AppState {
-        cluster: Arc::new(ClusterCache::new(admin)),
+    let app = Arc::new(ConsoleAppState {
+        cluster: Arc::new(ConsoleClusterCache::new(admin)),
         settings,
         templates: Templates::new(),
         token: token()?,
         local: address.ip().is_loopback(),
-        sessions: SessionStore::default(),
-        by_proxy: proxy::ProxyUserCache::default(),
+        sessions: ConsoleSessionStore::default(),
+        by_proxy: proxy::AuthProxyUserCache::default(),
     });
     let server = axum::serve(
         listener,
@@ -106,7 +106,7 @@ fn token() -> io::Result<String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn router(app: Arc<AppState>) -> Router {
+fn router(app: Arc<ConsoleAppState>) -> Router {
     let pages = Router::new()
         .route("/", get(overview::cluster))
         .route("/clients", get(overview::clients))
@@ -158,7 +158,7 @@ fn router(app: Arc<AppState>) -> Router {
 
 /// Checks the host name, and takes the prefix and `.json` off the path.
 async fn normalize_request(
-    app: axum::extract::State<Arc<AppState>>,
+    app: axum::extract::State<Arc<ConsoleAppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
     let header = |name: HeaderName| request.headers().get(name)?.to_str().ok();
@@ -192,7 +192,7 @@ async fn normalize_request(
         .parse()
         .map_err(|_| StatusCode::BAD_REQUEST.into_response())?;
     *request.uri_mut() = uri;
-    request.extensions_mut().insert(PathPrefix(prefix));
+    request.extensions_mut().insert(ConsoleUrlPrefix(prefix));
     request.extensions_mut().insert(JsonRequested(json));
     Ok(request)
 }
@@ -258,11 +258,11 @@ async fn asset(axum::extract::Path(name): axum::extract::Path<String>) -> Respon
     (headers, current(&format!("assets/{name}"), bytes)).into_response()
 }
 
-fn check_name(name: &str) -> Result<(), PageError> {
+fn check_name(name: &str) -> Result<(), ConsolePageError> {
     if is_valid_name(name) {
         return Ok(());
     }
-    Err(PageError::bad_request(
+    Err(ConsolePageError::bad_request(
         "A name has 1 to 127 letters, digits, '-', '_', '%' or '|'.",
     ))
 }

@@ -9,26 +9,29 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde::Serialize;
 
-use super::AppState;
-use super::request_context::{PageError, RequestContext};
+use super::ConsoleAppState;
+use super::request_context::{ConsolePageError, ConsoleRequestContext};
 
 /// A form of one of our own pages. Whoever takes this has a request that may change the cluster.
-pub(super) struct MutationRequest {
-    pub(super) visit: RequestContext,
-    form: VerifiedForm,
+pub(super) struct ConsoleMutationRequest {
+    pub(super) visit: ConsoleRequestContext,
+    form: CsrfVerifiedForm,
 }
 
-impl FromRequest<Arc<AppState>> for MutationRequest {
+impl FromRequest<Arc<ConsoleAppState>> for ConsoleMutationRequest {
     type Rejection = Response;
 
-    async fn from_request(request: Request, app: &Arc<AppState>) -> Result<Self, Self::Rejection> {
+    async fn from_request(
+        request: Request,
+        app: &Arc<ConsoleAppState>,
+    ) -> Result<Self, Self::Rejection> {
         let (mut parts, body) = request.into_parts();
-        let Ok(visit) = RequestContext::from_request_parts(&mut parts, app).await;
+        let Ok(visit) = ConsoleRequestContext::from_request_parts(&mut parts, app).await;
         let request = Request::from_parts(parts.clone(), body);
         let form = if app.settings.allow_changes {
             read(request, &parts.headers, app).await
         } else {
-            Err(PageError::new(
+            Err(ConsolePageError::new(
                 StatusCode::FORBIDDEN,
                 "This console is read-only. Start it with --allow-changes to allow changes.",
             ))
@@ -41,14 +44,14 @@ impl FromRequest<Arc<AppState>> for MutationRequest {
 }
 
 /// The fields of a form that one of our own pages has sent.
-pub(super) struct VerifiedForm(Vec<(String, String)>);
+pub(super) struct CsrfVerifiedForm(Vec<(String, String)>);
 
 pub(super) async fn read(
     request: Request,
     headers: &HeaderMap,
-    app: &Arc<AppState>,
-) -> Result<VerifiedForm, PageError> {
-    let forbidden = |why: &str| PageError::new(StatusCode::FORBIDDEN, why);
+    app: &Arc<ConsoleAppState>,
+) -> Result<CsrfVerifiedForm, ConsolePageError> {
+    let forbidden = |why: &str| ConsolePageError::new(StatusCode::FORBIDDEN, why);
     if !is_same_origin(headers) {
         return Err(forbidden("This form was sent by another web site."));
     }
@@ -56,14 +59,14 @@ pub(super) async fn read(
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
     if !form.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded")) {
-        return Err(PageError::new(
+        return Err(ConsolePageError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "A form was expected.",
         ));
     }
     let body = Bytes::from_request(request, app)
         .await
-        .map_err(|error| PageError::new(error.status(), error.body_text()))?;
+        .map_err(|error| ConsolePageError::new(error.status(), error.body_text()))?;
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
     let token = fields.iter().find(|(name, _)| name == "token");
     if token.is_none_or(|(_, token)| *token != app.token) {
@@ -71,7 +74,7 @@ pub(super) async fn read(
             "The console was started again since this page was loaded. Load the page again.",
         ));
     }
-    Ok(VerifiedForm(fields))
+    Ok(CsrfVerifiedForm(fields))
 }
 
 /// Browsers say which site a form comes from.
@@ -91,7 +94,7 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     hosts.into_iter().flatten().any(|host| Some(host) == from)
 }
 
-impl VerifiedForm {
+impl CsrfVerifiedForm {
     /// A field as it was sent; blank if it is missing.
     pub(super) fn exact(&self, name: &str) -> &str {
         self.0
@@ -101,7 +104,7 @@ impl VerifiedForm {
     }
 }
 
-impl MutationRequest {
+impl ConsoleMutationRequest {
     /// A field; blank if it is missing.
     pub(super) fn get(&self, name: &str) -> &str {
         self.form.exact(name).trim()
@@ -133,18 +136,18 @@ pub(super) struct MutationResultsPage {
     /// The page to go on with, without prefix.
     pub(super) back: String,
     pub(super) failed: usize,
-    pub(super) results: Vec<MutationOutcome>,
+    pub(super) results: Vec<ConsoleMutationOutcome>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct MutationOutcome {
+pub(super) struct ConsoleMutationOutcome {
     pub(super) target: String,
     pub(super) done: bool,
     pub(super) detail: String,
 }
 
-impl MutationOutcome {
+impl ConsoleMutationOutcome {
     pub(super) fn new<E: std::fmt::Display>(
         target: impl Into<String>,
         result: Result<String, E>,
@@ -162,7 +165,7 @@ impl MutationResultsPage {
         title: &'static str,
         subject: &str,
         back: String,
-        results: Vec<MutationOutcome>,
+        results: Vec<ConsoleMutationOutcome>,
     ) -> Self {
         Self {
             title,

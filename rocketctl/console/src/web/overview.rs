@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use axum::response::Response;
 use futures::future::join_all;
 
-use super::request_context::{PageError, RequestContext};
+use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::missing_brokers;
 use crate::pages::{self, clients, pending};
 
-pub(super) async fn cluster(visit: RequestContext) -> Response {
+pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let known = cache.cluster_info().await;
     let Some(table) = known.value else {
-        return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
+        return ConsolePageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
     let groups = table.broker_addr_table.values();
     let addresses: Vec<_> = groups
@@ -27,11 +27,11 @@ pub(super) async fn cluster(visit: RequestContext) -> Response {
     visit.show("cluster.html", &pages::cluster::page(&table, &reports))
 }
 
-pub(super) async fn clients(visit: RequestContext) -> Response {
+pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return PageError::offline(&why).show(&visit),
+        Err(why) => return ConsolePageError::offline(&why).show(&visit),
     };
     let asked = masters.iter().map(async |(broker, address)| {
         let known = cache.producers(address, masters.len()).await;
@@ -44,7 +44,7 @@ pub(super) async fn clients(visit: RequestContext) -> Response {
         .collect();
     let mut producers = clients::producers(&answered);
     let paged = visit.paginate(producers.keys().cloned());
-    let groups = paged.names.iter().map(|name| clients::ProducerGroup {
+    let groups = paged.names.iter().map(|name| clients::ProducerGroupRow {
         producers: producers.remove(name).unwrap_or_default(),
         name: name.clone(),
     });
@@ -56,11 +56,11 @@ pub(super) async fn clients(visit: RequestContext) -> Response {
     visit.show("clients.html", &page)
 }
 
-pub(super) async fn waiting(visit: RequestContext) -> Response {
+pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return PageError::offline(&why).show(&visit),
+        Err(why) => return ConsolePageError::offline(&why).show(&visit),
     };
     let brokers = masters.len();
     let asked = masters.iter().map(|(_, address)| {

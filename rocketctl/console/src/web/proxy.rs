@@ -15,9 +15,9 @@ pub use ipnet::IpNet;
 use parking_lot::Mutex;
 use remoting::Credentials;
 
-use super::AppState;
-use super::request_context::PageError;
-use super::sign_in::{UserContext, credentials};
+use super::ConsoleAppState;
+use super::request_context::ConsolePageError;
+use super::sign_in::{ConsoleUserContext, credentials};
 
 /// After this time the brokers are asked again, because the user may have another password, or be
 /// gone.
@@ -55,7 +55,7 @@ pub fn network(text: &str) -> Result<IpNet, String> {
 }
 
 /// The user whom the proxy names, if the request came from it.
-pub(super) fn user(app: &AppState, request: &Request) -> Option<String> {
+pub(super) fn user(app: &ConsoleAppState, request: &Request) -> Option<String> {
     let proxy = app.settings.proxy.as_ref()?;
     let ConnectInfo(peer) = request.extensions().get::<ConnectInfo<SocketAddr>>()?;
     let ip = peer.ip().to_canonical();
@@ -71,22 +71,22 @@ pub(super) fn user(app: &AppState, request: &Request) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-struct ProxyUserEntry {
+struct AuthProxyUserEntry {
     credentials: Credentials,
-    viewer: UserContext,
+    viewer: ConsoleUserContext,
     asked: Instant,
 }
 
 /// The users whom the proxy has named, by name.
 #[derive(Default)]
-pub(super) struct ProxyUserCache(Mutex<HashMap<String, ProxyUserEntry>>);
+pub(super) struct AuthProxyUserCache(Mutex<HashMap<String, AuthProxyUserEntry>>);
 
-impl ProxyUserCache {
+impl AuthProxyUserCache {
     pub(super) async fn viewer(
         &self,
-        app: &AppState,
+        app: &ConsoleAppState,
         user: &str,
-    ) -> Result<UserContext, PageError> {
+    ) -> Result<ConsoleUserContext, ConsolePageError> {
         let known = self.0.lock().get(user).map(|entry| {
             let is_fresh = entry.asked.elapsed() < USER_TTL;
             (entry.viewer.clone(), is_fresh)
@@ -114,8 +114,8 @@ impl ProxyUserCache {
         let same = all.get(user).filter(|e| e.credentials == credentials);
         let viewer = same
             .map(|entry| entry.viewer.clone())
-            .unwrap_or_else(|| UserContext::new(app, &credentials, true));
-        let entry = ProxyUserEntry {
+            .unwrap_or_else(|| ConsoleUserContext::new(app, &credentials, true));
+        let entry = AuthProxyUserEntry {
             credentials,
             viewer: viewer.clone(),
             asked: Instant::now(),
@@ -126,38 +126,38 @@ impl ProxyUserCache {
 }
 
 /// Asks one master after the other, because a new broker may not have all users yet.
-async fn password(app: &AppState, user: &str) -> Result<String, PageError> {
+async fn password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePageError> {
     if app.cluster.admin().client().signs_as(user) {
         let why = format!("{user} is the console's own user, and nobody else may use it.");
-        return Err(PageError::new(StatusCode::FORBIDDEN, why));
+        return Err(ConsolePageError::new(StatusCode::FORBIDDEN, why));
     }
     let masters = app.cluster.reader().masters().await;
-    let masters = masters.map_err(|why| PageError::offline(&why))?;
+    let masters = masters.map_err(|why| ConsolePageError::offline(&why))?;
     let mut last = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {
             Ok(Some(found)) if found.user_status.as_deref() == Some("disable") => {
                 let why = format!("The user {user} is disabled in the brokers.");
-                return Err(PageError::new(StatusCode::FORBIDDEN, why));
+                return Err(ConsolePageError::new(StatusCode::FORBIDDEN, why));
             }
             Ok(Some(found)) => {
                 return found.password.ok_or_else(|| {
                     let why = "The console may not act for other users: it needs the credentials of a super user.";
-                    PageError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+                    ConsolePageError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
                 });
             }
             Ok(None) => {
                 let why = format!(
                     "You have signed in as {user}, but the brokers have no user with this name."
                 );
-                last = Some(PageError::new(StatusCode::FORBIDDEN, why));
+                last = Some(ConsolePageError::new(StatusCode::FORBIDDEN, why));
             }
             Err(error) => {
                 let why = format!("The brokers do not say who {user} is: {error}");
-                last.get_or_insert(PageError::new(StatusCode::SERVICE_UNAVAILABLE, why));
+                last.get_or_insert(ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, why));
             }
         }
     }
-    let nobody = || PageError::new(StatusCode::SERVICE_UNAVAILABLE, "No broker answers.");
+    let nobody = || ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, "No broker answers.");
     Err(last.unwrap_or_else(nobody))
 }

@@ -15,15 +15,15 @@ use minijinja::value::{Kwargs, Serde};
 use minijinja::{Environment, Value, context};
 use serde::Serialize;
 
-use super::locale::{DisplayLocale, Language};
-use super::sign_in::UserContext;
-use super::{AppState, current};
-use crate::cache::ClusterCache;
+use super::locale::{ConsoleLanguage, DisplayLocale};
+use super::sign_in::ConsoleUserContext;
+use super::{ConsoleAppState, current};
+use crate::cache::ConsoleClusterCache;
 use crate::pages::{Pagination, paginate};
 
 /// The path below which a proxy serves the console.
 #[derive(Clone, Default)]
-pub(super) struct PathPrefix(pub(super) String);
+pub(super) struct ConsoleUrlPrefix(pub(super) String);
 
 /// The address ended with `.json`.
 #[derive(Clone, Copy, Default)]
@@ -33,10 +33,10 @@ pub(super) struct JsonRequested(pub(super) bool);
 const PREFERENCE_PARAMS: [&str; 3] = ["lang", "zone", "theme"];
 const YEAR_SECONDS: u32 = 31_536_000;
 
-pub(super) struct RequestContext {
-    app: Arc<AppState>,
+pub(super) struct ConsoleRequestContext {
+    app: Arc<ConsoleAppState>,
     /// What the user who has signed in sees of the cluster.
-    pub(super) cluster: Arc<ClusterCache>,
+    pub(super) cluster: Arc<ConsoleClusterCache>,
     user: Option<String>,
     /// Whether the console can sign this user out.
     leaves: bool,
@@ -49,18 +49,18 @@ pub(super) struct RequestContext {
     cookies: Vec<HeaderValue>,
 }
 
-impl FromRequestParts<Arc<AppState>> for RequestContext {
+impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(
         parts: &mut Parts,
-        app: &Arc<AppState>,
+        app: &Arc<ConsoleAppState>,
     ) -> Result<Self, Self::Rejection> {
         let query = Query::<BTreeMap<String, String>>::try_from_uri(&parts.uri);
         let mut query = query.map(|query| query.0).unwrap_or_default();
         let prefix = parts
             .extensions
-            .get::<PathPrefix>()
+            .get::<ConsoleUrlPrefix>()
             .cloned()
             .unwrap_or_default()
             .0;
@@ -91,7 +91,7 @@ impl FromRequestParts<Arc<AppState>> for RequestContext {
             .get(ACCEPT_LANGUAGE)
             .and_then(|value| value.to_str().ok());
         let zone = zone.and_then(|name| time_zone(&name));
-        let viewer = parts.extensions.get::<UserContext>();
+        let viewer = parts.extensions.get::<ConsoleUserContext>();
         Ok(Self {
             app: app.clone(),
             cluster: viewer
@@ -102,7 +102,9 @@ impl FromRequestParts<Arc<AppState>> for RequestContext {
             path: parts.uri.path().to_owned(),
             json,
             reader: DisplayLocale {
-                language: Language::choose(language.as_deref().or(accepted).unwrap_or_default()),
+                language: ConsoleLanguage::choose(
+                    language.as_deref().or(accepted).unwrap_or_default(),
+                ),
                 zone: zone.unwrap_or_else(TimeZone::system),
                 now_ms: crate::cache::now_ms(),
             },
@@ -138,7 +140,7 @@ pub(super) fn cookie(headers: &HeaderMap, name: &str) -> Option<String> {
     Some(found.1.to_owned())
 }
 
-impl RequestContext {
+impl ConsoleRequestContext {
     /// A parameter of the address; blank if it is missing.
     pub(super) fn get(&self, name: &str) -> &str {
         self.query.get(name).map_or("", |value| value.trim())
@@ -291,13 +293,13 @@ pub(super) fn internal_error(error: &dyn std::error::Error) -> Response {
 
 /// Why there is no page.
 #[derive(Debug, Serialize)]
-pub(super) struct PageError {
+pub(super) struct ConsolePageError {
     #[serde(skip)]
     status: StatusCode,
     error: String,
 }
 
-impl PageError {
+impl ConsolePageError {
     pub(super) fn new(status: StatusCode, error: impl Into<String>) -> Self {
         let error = error.into();
         Self { status, error }
@@ -323,7 +325,7 @@ impl PageError {
         Self::bad_request("This is not a time. Examples: 2026-12-24 18:00, -2h.")
     }
 
-    pub(super) fn show(&self, visit: &RequestContext) -> Response {
+    pub(super) fn show(&self, visit: &ConsoleRequestContext) -> Response {
         visit.respond(self.status, "problem.html", self)
     }
 
@@ -337,14 +339,17 @@ impl PageError {
     }
 }
 
-impl std::fmt::Display for PageError {
+impl std::fmt::Display for ConsolePageError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.error)
     }
 }
 
-pub(super) async fn not_found_page(_: State<Arc<AppState>>, visit: RequestContext) -> Response {
-    PageError::not_found("There is no such page.").show(&visit)
+pub(super) async fn not_found_page(
+    _: State<Arc<ConsoleAppState>>,
+    visit: ConsoleRequestContext,
+) -> Response {
+    ConsolePageError::not_found("There is no such page.").show(&visit)
 }
 
 pub(super) struct Templates(Environment<'static>);

@@ -20,10 +20,10 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::request_context::{
-    JsonRequested, PageError, PathPrefix, RequestContext, cookie, redirect,
+    ConsolePageError, ConsoleRequestContext, ConsoleUrlPrefix, JsonRequested, cookie, redirect,
 };
-use super::{AppState, mutation, proxy, token};
-use crate::cache::ClusterCache;
+use super::{ConsoleAppState, mutation, proxy, token};
+use crate::cache::ConsoleClusterCache;
 
 /// Somebody who has not used the console for this time has to sign in again.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
@@ -40,37 +40,39 @@ const COOKIE: &str = "session";
 
 /// The user who has signed in, and the cluster as this user sees it.
 #[derive(Clone)]
-pub(super) struct UserContext {
+pub(super) struct ConsoleUserContext {
     pub(super) user: String,
     /// Whether a proxy has said who this is. Then only the proxy can end it.
     pub(super) by_proxy: bool,
-    pub(super) cluster: Arc<ClusterCache>,
+    pub(super) cluster: Arc<ConsoleClusterCache>,
 }
 
-impl UserContext {
-    pub(super) fn new(app: &AppState, credentials: &Credentials, by_proxy: bool) -> Self {
+impl ConsoleUserContext {
+    pub(super) fn new(app: &ConsoleAppState, credentials: &Credentials, by_proxy: bool) -> Self {
         let signed = Some(Arc::new(credentials.clone()));
         Self {
             user: credentials.access_key.clone(),
             by_proxy,
-            cluster: Arc::new(ClusterCache::new(app.cluster.admin().signed_as(signed))),
+            cluster: Arc::new(ConsoleClusterCache::new(
+                app.cluster.admin().signed_as(signed),
+            )),
         }
     }
 }
 
-struct Session {
+struct ConsoleSession {
     credentials: Credentials,
-    viewer: UserContext,
+    viewer: ConsoleUserContext,
     used: Instant,
 }
 
-pub(super) struct SessionStore {
+pub(super) struct ConsoleSessionStore {
     /// By the secret in the cookie.
-    all: Mutex<HashMap<String, Session>>,
+    all: Mutex<HashMap<String, ConsoleSession>>,
     attempts: Semaphore,
 }
 
-impl Default for SessionStore {
+impl Default for ConsoleSessionStore {
     fn default() -> Self {
         Self {
             all: Mutex::default(),
@@ -79,8 +81,11 @@ impl Default for SessionStore {
     }
 }
 
-impl SessionStore {
-    fn find(&self, is_wanted: impl Fn(&str, &Session) -> bool) -> Option<UserContext> {
+impl ConsoleSessionStore {
+    fn find(
+        &self,
+        is_wanted: impl Fn(&str, &ConsoleSession) -> bool,
+    ) -> Option<ConsoleUserContext> {
         let mut all = self.all.lock();
         all.retain(|_, session| session.used.elapsed() < SESSION_IDLE_TIMEOUT);
         let (_, session) = all.iter_mut().find(|(key, s)| is_wanted(key, s))?;
@@ -89,19 +94,19 @@ impl SessionStore {
     }
 
     /// All sessions of a user share the responses of the brokers.
-    fn of(&self, credentials: &Credentials) -> Option<UserContext> {
+    fn of(&self, credentials: &Credentials) -> Option<ConsoleUserContext> {
         self.find(|_, session| session.credentials == *credentials)
     }
 
     fn begin(
         &self,
-        app: &AppState,
+        app: &ConsoleAppState,
         credentials: Credentials,
-    ) -> std::io::Result<(String, UserContext)> {
+    ) -> std::io::Result<(String, ConsoleUserContext)> {
         let viewer = self.of(&credentials);
-        let viewer = viewer.unwrap_or_else(|| UserContext::new(app, &credentials, false));
+        let viewer = viewer.unwrap_or_else(|| ConsoleUserContext::new(app, &credentials, false));
         let key = token()?;
-        let session = Session {
+        let session = ConsoleSession {
             credentials,
             viewer: viewer.clone(),
             used: Instant::now(),
@@ -121,7 +126,7 @@ impl SessionStore {
 
 /// Lets only requests of users pass, if users have to sign in.
 pub(super) async fn check(
-    State(app): State<Arc<AppState>>,
+    State(app): State<Arc<ConsoleAppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
     if !app.settings.sign_in {
@@ -135,7 +140,7 @@ pub(super) async fn check(
             }
             Err(problem) => {
                 let (mut parts, _) = request.into_parts();
-                let Ok(visit) = RequestContext::from_request_parts(&mut parts, &app).await;
+                let Ok(visit) = ConsoleRequestContext::from_request_parts(&mut parts, &app).await;
                 Err(problem.show(&visit))
             }
         };
@@ -166,9 +171,9 @@ pub(super) async fn check(
     }
     if is_json {
         let why = "Sign in with a user of the brokers, for example with curl --user NAME.";
-        return Err(PageError::new(StatusCode::UNAUTHORIZED, why).data());
+        return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why).data());
     }
-    let prefix = request.extensions().get::<PathPrefix>().cloned();
+    let prefix = request.extensions().get::<ConsoleUrlPrefix>().cloned();
     let to = request.uri().path_and_query().map_or("/", |to| to.as_str());
     let query = form_urlencoded::Serializer::new(String::new())
         .append_pair("to", to)
@@ -198,16 +203,16 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
 
 /// Begins a session if a broker knows the user.
 async fn authenticate(
-    app: &AppState,
+    app: &ConsoleAppState,
     credentials: Credentials,
-) -> Result<(String, UserContext), PageError> {
+) -> Result<(String, ConsoleUserContext), ConsolePageError> {
     let turn = tokio::time::timeout(ATTEMPT_QUEUE_TIMEOUT, app.sessions.attempts.acquire());
     let Ok(_attempt) = turn.await else {
         let why = "Too many people are signing in. Try again in a moment.";
-        return Err(PageError::new(StatusCode::TOO_MANY_REQUESTS, why));
+        return Err(ConsolePageError::new(StatusCode::TOO_MANY_REQUESTS, why));
     };
     let masters = app.cluster.reader().masters().await;
-    let masters = masters.map_err(|why| PageError::offline(&why))?;
+    let masters = masters.map_err(|why| ConsolePageError::offline(&why))?;
     let admin = app.cluster.admin();
     let asked = masters
         .iter()
@@ -215,20 +220,21 @@ async fn authenticate(
     let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     if responses.contains(&SignInOutcome::Known) {
         let begun = app.sessions.begin(app, credentials);
-        return begun
-            .map_err(|error| PageError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));
+        return begun.map_err(|error| {
+            ConsolePageError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+        });
     }
     if responses.contains(&SignInOutcome::Refused) {
         tokio::time::sleep(FAILED_LOGIN_DELAY).await;
         let why = "The brokers do not know this user with this password.";
-        return Err(PageError::new(StatusCode::UNAUTHORIZED, why));
+        return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why));
     }
     let why = if responses.is_empty() {
         "No broker answers, so nobody can sign in."
     } else {
         "The brokers serve everybody (authenticationEnabled is off), so nobody can sign in."
     };
-    Err(PageError::new(StatusCode::SERVICE_UNAVAILABLE, why))
+    Err(ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -238,7 +244,7 @@ struct SignInPage {
     error: Option<String>,
 }
 
-pub(super) async fn page(visit: RequestContext) -> Response {
+pub(super) async fn page(visit: ConsoleRequestContext) -> Response {
     let page = SignInPage {
         to: visit.get("to").to_owned(),
         ..SignInPage::default()
@@ -247,8 +253,8 @@ pub(super) async fn page(visit: RequestContext) -> Response {
 }
 
 pub(super) async fn log_in(
-    State(app): State<Arc<AppState>>,
-    visit: RequestContext,
+    State(app): State<Arc<ConsoleAppState>>,
+    visit: ConsoleRequestContext,
     request: Request,
 ) -> Response {
     let headers = request.headers().clone();
@@ -275,8 +281,8 @@ pub(super) async fn log_in(
 }
 
 pub(super) async fn log_out(
-    State(app): State<Arc<AppState>>,
-    visit: RequestContext,
+    State(app): State<Arc<ConsoleAppState>>,
+    visit: ConsoleRequestContext,
     request: Request,
 ) -> Response {
     let headers = request.headers().clone();

@@ -14,9 +14,9 @@ use protocol::message::{property, push_property};
 use serde::Serialize;
 
 use super::check_name;
-use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
-use super::request_context::{PageError, RequestContext};
-use crate::cache::{CacheReader, Cached, DETAIL_TTL, LIST_TTL};
+use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
+use super::request_context::{ConsolePageError, ConsoleRequestContext};
+use crate::cache::{CachedAdminClient, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::{TopicKind, topics};
 
 /// The producer group of test messages.
@@ -25,26 +25,26 @@ const MAX_QUEUES: i32 = 1024;
 
 /// The statistics of a topic, by broker name.
 pub(super) async fn stats(
-    cache: &CacheReader,
+    cache: &CachedAdminClient,
     route: &TopicRouteData,
     topic: &str,
     fresh: std::time::Duration,
-) -> BTreeMap<String, Cached<TopicStatsTable>> {
+) -> BTreeMap<String, CachedAdminResponse<TopicStatsTable>> {
     let asked = route.queue_datas.iter().map(async |data| {
         let known = match select_broker_addr(route, &data.broker_name) {
             Some(address) => cache.topic_stats(&address, topic, fresh).await,
-            None => Cached::default(),
+            None => CachedAdminResponse::default(),
         };
         (data.broker_name.clone(), known)
     });
     join_all(asked).await.into_iter().collect()
 }
 
-pub(super) async fn list(visit: RequestContext) -> Response {
+pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let (known, table) = futures::join!(cache.topics(), cache.cluster_info());
     let Some(names) = known.value else {
-        return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
+        return ConsolePageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
     let kind = match visit.get("kind") {
         "retry" => "retry",
@@ -98,23 +98,28 @@ pub(super) async fn list(visit: RequestContext) -> Response {
 }
 
 /// The route of a topic, or the page that says why there is none.
-pub(super) async fn route(cache: &CacheReader, topic: &str) -> Result<TopicRouteData, PageError> {
+pub(super) async fn route(
+    cache: &CachedAdminClient,
+    topic: &str,
+) -> Result<TopicRouteData, ConsolePageError> {
     check_name(topic)?;
     let known = cache.route(topic).await;
     match known.value.as_deref() {
         Some(Some(route)) => Ok(route.clone()),
-        Some(None) => Err(PageError::not_found(format!(
+        Some(None) => Err(ConsolePageError::not_found(format!(
             "No broker has the topic {topic}."
         ))),
-        None => Err(PageError::offline(&known.failure.unwrap_or_default())),
+        None => Err(ConsolePageError::offline(
+            &known.failure.unwrap_or_default(),
+        )),
     }
 }
 
 async fn page(
-    visit: &RequestContext,
-    cache: &CacheReader,
+    visit: &ConsoleRequestContext,
+    cache: &CachedAdminClient,
     name: &str,
-) -> Result<topics::TopicDetailPage, PageError> {
+) -> Result<topics::TopicDetailPage, ConsolePageError> {
     let route = route(cache, name).await?;
     let configs = join_all(route.queue_datas.iter().map(async |data| {
         let address = select_broker_addr(&route, &data.broker_name);
@@ -171,7 +176,7 @@ async fn page(
     })
 }
 
-pub(super) async fn detail(Path(name): Path<String>, visit: RequestContext) -> Response {
+pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContext) -> Response {
     match page(&visit, &visit.cluster.reader(), &name).await {
         Ok(page) => visit.show("topic.html", &page),
         Err(problem) => problem.show(&visit),
@@ -188,7 +193,10 @@ struct DeleteTopicPreview {
     unconsumed: Vec<(String, Option<i64>)>,
 }
 
-pub(super) async fn preview_delete(Path(name): Path<String>, visit: RequestContext) -> Response {
+pub(super) async fn preview_delete(
+    Path(name): Path<String>,
+    visit: ConsoleRequestContext,
+) -> Response {
     let cache = visit.cluster.reader();
     let topic = match page(&visit, &cache, &name).await {
         Ok(topic) => topic,
@@ -212,15 +220,15 @@ pub(super) async fn preview_delete(Path(name): Path<String>, visit: RequestConte
     visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
 }
 
-pub(super) async fn delete(Path(name): Path<String>, change: MutationRequest) -> Response {
+pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
     if change.get("name") != name {
-        return PageError::bad_request("Type the name of the topic to delete it.")
+        return ConsolePageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.visit);
     }
     let (cache, admin) = (change.visit.cluster.reader(), change.visit.cluster.admin());
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return PageError::offline(&why).show(&change.visit),
+        Err(why) => return ConsolePageError::offline(&why).show(&change.visit),
     };
     let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
     let results = outcomes(brokers, admin.delete_topic(&addresses, &name, None).await);
@@ -234,12 +242,12 @@ pub(super) async fn delete(Path(name): Path<String>, change: MutationRequest) ->
 }
 
 /// The settings in a form.
-fn settings(change: &MutationRequest, name: &str) -> Result<TopicConfig, PageError> {
+fn settings(change: &ConsoleMutationRequest, name: &str) -> Result<TopicConfig, ConsolePageError> {
     let queues = change
         .number::<i32>("queues")
         .filter(|queues| (1..=MAX_QUEUES).contains(queues));
     let Some(queues) = queues else {
-        return Err(PageError::bad_request(format!(
+        return Err(ConsolePageError::bad_request(format!(
             "A topic has 1 to {MAX_QUEUES} queues on each broker."
         )));
     };
@@ -251,7 +259,7 @@ fn settings(change: &MutationRequest, name: &str) -> Result<TopicConfig, PageErr
     Ok(TopicConfig::new(name, queues, perm))
 }
 
-pub(super) async fn create(change: MutationRequest) -> Response {
+pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
     let name = change.get("name").to_owned();
     let config = match check_name(&name).and_then(|()| settings(&change, &name)) {
         Ok(config) => config,
@@ -260,7 +268,7 @@ pub(super) async fn create(change: MutationRequest) -> Response {
     let cache = change.visit.cluster.reader();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return PageError::offline(&why).show(&change.visit),
+        Err(why) => return ConsolePageError::offline(&why).show(&change.visit),
     };
     // Creating a topic again would change its settings unasked.
     if cache
@@ -269,7 +277,7 @@ pub(super) async fn create(change: MutationRequest) -> Response {
         .value
         .is_some_and(|topics| topics.contains(&name))
     {
-        return PageError::new(
+        return ConsolePageError::new(
             axum::http::StatusCode::CONFLICT,
             format!("The topic {name} exists already."),
         )
@@ -296,7 +304,7 @@ pub(super) async fn create(change: MutationRequest) -> Response {
     ))
 }
 
-pub(super) async fn change(Path(name): Path<String>, change: MutationRequest) -> Response {
+pub(super) async fn change(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
     let wanted = match settings(&change, &name) {
         Ok(config) => config,
         Err(problem) => return problem.show(&change.visit),
@@ -311,7 +319,7 @@ pub(super) async fn change(Path(name): Path<String>, change: MutationRequest) ->
     let mut results = Vec::new();
     for (broker, address) in route_brokers(&route) {
         let result = change_on(admin, address, &wanted).await;
-        results.push(MutationOutcome::new(broker, result));
+        results.push(ConsoleMutationOutcome::new(broker, result));
     }
     change.visit.cluster.invalidate(&name);
     change.results(&MutationResultsPage::new(
@@ -348,7 +356,7 @@ async fn change_on(
         .map_err(|error| error.to_string())
 }
 
-pub(super) async fn send(Path(name): Path<String>, change: MutationRequest) -> Response {
+pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
     let cache = change.visit.cluster.reader();
     let route = match route(&cache, &name).await {
         Ok(route) => route,
@@ -359,7 +367,7 @@ pub(super) async fn send(Path(name): Path<String>, change: MutationRequest) -> R
     let Some((queue, address)) =
         queues.get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
     else {
-        return PageError::bad_request("No master has a writable queue for this topic.")
+        return ConsolePageError::bad_request("No master has a writable queue for this topic.")
             .show(&change.visit);
     };
     let mut properties = Vec::new();
@@ -403,7 +411,7 @@ pub(super) async fn send(Path(name): Path<String>, change: MutationRequest) -> R
         "Send message",
         &name,
         back,
-        vec![MutationOutcome::new(target, result)],
+        vec![ConsoleMutationOutcome::new(target, result)],
     ))
 }
 
@@ -414,7 +422,7 @@ pub(super) fn encoded(name: &str) -> String {
         .replace('+', "%20")
 }
 
-fn outcomes<T>(brokers: Vec<String>, report: TopicChangeReport<T>) -> Vec<MutationOutcome> {
+fn outcomes<T>(brokers: Vec<String>, report: TopicChangeReport<T>) -> Vec<ConsoleMutationOutcome> {
     let name_servers = report
         .name_servers
         .map(|result| ("name servers".to_owned(), result.map(drop)));
@@ -422,6 +430,6 @@ fn outcomes<T>(brokers: Vec<String>, report: TopicChangeReport<T>) -> Vec<Mutati
         .into_iter()
         .zip(report.brokers)
         .chain(name_servers)
-        .map(|(server, result)| MutationOutcome::new(server, result.map(|()| String::new())))
+        .map(|(server, result)| ConsoleMutationOutcome::new(server, result.map(|()| String::new())))
         .collect()
 }

@@ -10,21 +10,23 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use k8s_openapi::api::apps::v1::StatefulSetStatus;
 use operator_core::build::build;
-use operator_core::plan::scaling::BlockingBacklog;
+use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
-    Disruption, MembershipChange, ObservedCluster, ObservedPod, ReconcilePlan, effective_security,
-    plan, recorded_keys,
+    DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ReconcilePlan,
+    effective_security, plan, recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
-use operator_core::validate::{SecuritySettings, ValidatedCluster};
-use operator_executor::{ClusterAdmin, ExecutionReport, RemotingAdmin, execute, observe};
+use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
+use operator_executor::{
+    ClusterAdmin, PlanExecutionReport, RemotingClusterAdmin, execute, observe,
+};
 use remoting::RemotingClient;
 
-use super::Supervisor;
+use super::LocalClusterSupervisor;
 use crate::local::plan::{self as local_plan, LocalPod, ServerKind};
 use crate::manifest::ClusterManifest;
-use crate::state::secrets::{self, ClusterAccess, SecretMap};
-use crate::state::{ClusterPhase, PodPhase, PodState};
+use crate::state::secrets::{self, LocalClusterCredentials, SecretMap};
+use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
 /// Time until the next reconcile, unless a pod changes before.
 const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,18 +34,18 @@ const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
 const CURRENT_REVISION: &str = "current";
 
 /// Users and TLS change in steps, so that the servers reach each other at any time.
-struct SecurityStep {
+struct SecurityRolloutStep {
     settings: SecuritySettings,
     secrets: SecretMap,
     admin: Arc<dyn ClusterAdmin>,
 }
 
-impl Supervisor {
+impl LocalClusterSupervisor {
     /// Reconciles until the cluster is as the manifest says.
     pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
         let is_first = self.applied.replace(manifest.value.clone()).is_none();
         // Both have no effect on this computer.
-        let cluster = ValidatedCluster {
+        let cluster = ValidatedClusterSpec {
             paused: false,
             hibernated: false,
             ..manifest.cluster.clone()
@@ -91,13 +93,13 @@ impl Supervisor {
         }
         self.apply_metadata(manifest, &step).await?;
         self.status_store
-            .change(|s| s.phase = ClusterPhase::Running);
+            .change(|s| s.phase = LocalClusterPhase::Running);
         Ok(())
     }
 
     /// Recalls the groups of the last run, so that a group which is added to a stopped cluster gets
     /// the topics, too, and an unfinished removal goes on.
-    fn restore_groups(&mut self, cluster: &ValidatedCluster) -> Result<()> {
+    fn restore_groups(&mut self, cluster: &ValidatedClusterSpec) -> Result<()> {
         if let Some(groups) = self.directory.groups()? {
             let mut last = cluster.clone();
             last.broker.groups = i32::try_from(groups.len())?;
@@ -115,13 +117,13 @@ impl Supervisor {
         &self,
         manifest: &ClusterManifest,
         observed: &ObservedCluster,
-    ) -> Result<SecurityStep> {
+    ) -> Result<SecurityRolloutStep> {
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
         let (path, users) = (&self.directory.path, manifest.topics.users());
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
-        let access = ClusterAccess::new(path, &cluster.name, &cluster.security);
+        let access = LocalClusterCredentials::new(path, &cluster.name, &cluster.security);
         // Without `spec.security`, the credentials on the command line count.
         let mut config = if access.is_open() {
             crate::client::client("")
@@ -131,17 +133,17 @@ impl Supervisor {
         access.complete(&mut config)?;
         self.status_store.change(|s| {
             if s.revision > 0 {
-                s.phase = ClusterPhase::Updating;
+                s.phase = LocalClusterPhase::Updating;
             }
             s.revision += 1;
             s.problem.clear();
             s.scale_in = None;
             s.access = access;
         });
-        Ok(SecurityStep {
+        Ok(SecurityRolloutStep {
             settings: cluster.security,
             secrets,
-            admin: RemotingAdmin::default().with_client(&RemotingClient::new(config)),
+            admin: RemotingClusterAdmin::default().with_client(&RemotingClient::new(config)),
         })
     }
 
@@ -183,7 +185,7 @@ impl Supervisor {
         }
     }
 
-    fn observe_pod(&self, state: &PodState) -> Option<ObservedPod> {
+    fn observe_pod(&self, state: &LocalPodState) -> Option<ObservedPod> {
         let handle = self.pods.get(&state.name)?;
         let pod = &handle.pod;
         Some(ObservedPod {
@@ -194,9 +196,9 @@ impl Supervisor {
                 .desired_pod(&pod.name)?
                 .needs_no_restart(pod)
                 .then(|| CURRENT_REVISION.to_owned()),
-            ready: state.phase == PodPhase::Ready,
+            ready: state.phase == LocalPodPhase::Ready,
             terminating: state.revision != handle.revision,
-            trouble: (state.phase == PodPhase::BackOff).then(|| state.message.clone()),
+            trouble: (state.phase == LocalPodPhase::BackOff).then(|| state.message.clone()),
             tls: pod.tls.clone(),
             enforces_users: pod.enforces_users,
             signs: pod.signs,
@@ -224,8 +226,8 @@ impl Supervisor {
 
     /// On a single address, the members of a dledger group do not have the standard port.
     fn adapt_member_address(&self, plan: &mut ReconcilePlan) {
-        if let Some(Disruption::ChangeMembers(step)) = &mut plan.disruption
-            && let MembershipChange::Add { id, address } = &mut step.change
+        if let Some(DisruptivePlanStep::ChangeMembers(step)) = &mut plan.disruption
+            && let PlannedMembershipChange::Add { id, address } = &mut step.change
             && let Some(leader) = self.desired_pod(&step.leader)
             && let Some(local) = leader.members.get(id)
         {
@@ -284,7 +286,7 @@ impl Supervisor {
         }
     }
 
-    fn report_progress(&self, plan: &ReconcilePlan, report: ExecutionReport) {
+    fn report_progress(&self, plan: &ReconcilePlan, report: PlanExecutionReport) {
         let scale_in = plan.scaling.scale_in.as_ref();
         let refusal = plan.refusals.iter().chain(&report.refusals).next();
         self.status_store.change(|s| {
@@ -295,14 +297,23 @@ impl Supervisor {
                 .or_else(|| plan.waiting.clone());
             s.scale_in = scale_in.map(removal);
             s.problem = scale_in
-                .filter(|group| group.left.as_ref().is_some_and(BlockingBacklog::is_stuck))
+                .filter(|group| {
+                    group
+                        .left
+                        .as_ref()
+                        .is_some_and(ScaleInBlockingBacklog::is_stuck)
+                })
                 .map(|group| format!("{}: {SCALE_IN_REMEDY}", removal(group)))
                 .unwrap_or_default();
         });
     }
 
     /// Lets the brokers have the topics, consumer groups and users of the file.
-    async fn apply_metadata(&self, manifest: &ClusterManifest, step: &SecurityStep) -> Result<()> {
+    async fn apply_metadata(
+        &self,
+        manifest: &ClusterManifest,
+        step: &SecurityRolloutStep,
+    ) -> Result<()> {
         // Without access control brokers have no users, whatever Secrets are in the file.
         let no_secrets = SecretMap::new();
         let (secrets, gone) = match manifest.cluster.security.authentication {

@@ -5,16 +5,16 @@
 pub(super) const MAX_PATTERN: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LikeToken {
+enum SqlLikeToken {
     Byte(u8),
     Any,
     AnyText,
 }
 
 #[derive(Debug)]
-pub(super) struct LikePattern(Vec<LikeToken>);
+pub(super) struct SqlLikePattern(Vec<SqlLikeToken>);
 
-impl LikePattern {
+impl SqlLikePattern {
     /// `None` if the escape character stands before another character than `%`, `_` and itself.
     pub(super) fn new(text: &str, escape: Option<char>) -> Option<Self> {
         let mut pieces = Vec::with_capacity(text.len());
@@ -25,16 +25,21 @@ impl LikePattern {
                     .next()
                     .filter(|next| matches!(next, '%' | '_') || Some(*next) == escape)?
             } else if character == '%' {
-                pieces.push(LikeToken::AnyText);
+                pieces.push(SqlLikeToken::AnyText);
                 continue;
             } else if character == '_' {
-                pieces.push(LikeToken::Any);
+                pieces.push(SqlLikeToken::Any);
                 continue;
             } else {
                 character
             };
             let mut bytes = [0; 4];
-            pieces.extend(literal.encode_utf8(&mut bytes).bytes().map(LikeToken::Byte));
+            pieces.extend(
+                literal
+                    .encode_utf8(&mut bytes)
+                    .bytes()
+                    .map(SqlLikeToken::Byte),
+            );
         }
         Some(Self(pieces))
     }
@@ -47,13 +52,13 @@ impl LikePattern {
         loop {
             let fits = match pieces.get(piece) {
                 None => at == text.len(),
-                Some(LikeToken::AnyText) => {
+                Some(SqlLikeToken::AnyText) => {
                     piece += 1;
                     retry = Some((at, piece));
                     continue;
                 }
-                Some(LikeToken::Any) => at < text.len(),
-                Some(LikeToken::Byte(byte)) => text.get(at) == Some(byte),
+                Some(SqlLikeToken::Any) => at < text.len(),
+                Some(SqlLikeToken::Byte(byte)) => text.get(at) == Some(byte),
             };
             if !fits {
                 match retry {
@@ -69,7 +74,7 @@ impl LikePattern {
                 return true;
             };
             at += match found {
-                LikeToken::Any => character_len(&text[at..]),
+                SqlLikeToken::Any => character_len(&text[at..]),
                 _ => 1,
             };
             piece += 1;

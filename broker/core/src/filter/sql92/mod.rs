@@ -17,9 +17,9 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use memchr::memmem::Finder;
-use protocol::message::PropertyFinder;
+use protocol::message::MessagePropertyFinder;
 
-use self::like::LikePattern;
+use self::like::SqlLikePattern;
 use self::number::SqlNumber;
 pub use self::parser::SqlSyntaxError;
 
@@ -31,7 +31,7 @@ const CACHED_PROPERTIES: usize = 8;
 pub struct SqlExpression {
     root: SqlNode,
     /// The properties that it names, each once.
-    names: Vec<PropertyFinder>,
+    names: Vec<MessagePropertyFinder>,
     /// The first word that was not read ([`Self::ignored`]).
     ignored: Option<String>,
 }
@@ -51,9 +51,9 @@ enum SqlNode {
     /// (`UnaryExpression.createBooleanCast`).
     Flag(usize),
     Not(Box<SqlNode>),
-    And(LogicalOperands),
-    Or(LogicalOperands),
-    Compare(ComparisonOperator, Box<SqlNode>, Box<SqlNode>),
+    And(SqlLogicalOperands),
+    Or(SqlLogicalOperands),
+    Compare(SqlComparisonOperator, Box<SqlNode>, Box<SqlNode>),
     Between(Box<SqlNode>, Box<SqlNode>, Box<SqlNode>),
     IsNull(Box<SqlNode>),
     /// Sorted.
@@ -61,15 +61,15 @@ enum SqlNode {
     /// CONTAINS and its kin, or the same with NOT: both are false without a property.
     Part {
         whole: Box<SqlNode>,
-        part: SubstringMatcher,
+        part: SqlSubstringMatcher,
         not: bool,
     },
-    Like(Box<SqlNode>, LikePattern),
+    Like(Box<SqlNode>, SqlLikePattern),
 }
 
 /// The operands of AND or OR.
 #[derive(Debug)]
-struct LogicalOperands {
+struct SqlLogicalOperands {
     all: Vec<SqlNode>,
     /// The one that decided last. It is tried first, because it will most likely decide about the
     /// next message, too.
@@ -77,7 +77,7 @@ struct LogicalOperands {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ComparisonOperator {
+enum SqlComparisonOperator {
     Equal,
     Less,
     LessOrEqual,
@@ -86,7 +86,7 @@ enum ComparisonOperator {
 }
 
 #[derive(Debug)]
-enum SubstringMatcher {
+enum SqlSubstringMatcher {
     Within(Box<Finder<'static>>),
     Start(Box<[u8]>),
     End(Box<[u8]>),
@@ -103,7 +103,7 @@ enum SqlValue<'m> {
 
 /// The properties of one message.
 struct EvaluationContext<'m> {
-    names: &'m [PropertyFinder],
+    names: &'m [MessagePropertyFinder],
     text: &'m [u8],
     /// What was found. It is empty if the message does not have the property.
     found: [Cell<Option<&'m [u8]>>; CACHED_PROPERTIES],
@@ -159,7 +159,7 @@ impl SqlNode {
             Self::Compare(operator, left, right) => match (&**left, &**right) {
                 // The usual comparisons, in few steps.
                 (Self::Property(name), Self::Text(text))
-                    if *operator == ComparisonOperator::Equal =>
+                    if *operator == SqlComparisonOperator::Equal =>
                 {
                     message.get(*name).map(|value| value == &**text)
                 }
@@ -171,11 +171,12 @@ impl SqlNode {
             },
             Self::Between(value, low, high) => {
                 let value = value.value(message);
-                let above = ComparisonOperator::GreaterOrEqual.compare(value, low.value(message));
+                let above =
+                    SqlComparisonOperator::GreaterOrEqual.compare(value, low.value(message));
                 if above == Some(false) {
                     return above;
                 }
-                let below = ComparisonOperator::LessOrEqual.compare(value, high.value(message));
+                let below = SqlComparisonOperator::LessOrEqual.compare(value, high.value(message));
                 if below == Some(false) {
                     return below;
                 }
@@ -238,7 +239,7 @@ impl SqlNode {
     }
 }
 
-impl LogicalOperands {
+impl SqlLogicalOperands {
     fn new(all: Vec<SqlNode>) -> Self {
         Self {
             all,
@@ -268,7 +269,7 @@ impl LogicalOperands {
     }
 }
 
-impl ComparisonOperator {
+impl SqlComparisonOperator {
     fn accepts(self, order: Ordering) -> bool {
         match self {
             Self::Equal => order == Ordering::Equal,
@@ -314,7 +315,7 @@ impl SqlValue<'_> {
     }
 }
 
-impl SubstringMatcher {
+impl SqlSubstringMatcher {
     fn text(&self) -> &[u8] {
         match self {
             Self::Within(part) => part.needle(),

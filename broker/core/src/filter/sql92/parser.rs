@@ -3,11 +3,13 @@
 use std::cmp::Ordering;
 
 use memchr::memmem::Finder;
-use protocol::message::PropertyFinder;
+use protocol::message::MessagePropertyFinder;
 
-use super::like::{LikePattern, MAX_PATTERN};
+use super::like::{MAX_PATTERN, SqlLikePattern};
 use super::number::SqlNumber;
-use super::{ComparisonOperator, LogicalOperands, SqlExpression, SqlNode, SubstringMatcher};
+use super::{
+    SqlComparisonOperator, SqlExpression, SqlLogicalOperands, SqlNode, SqlSubstringMatcher,
+};
 
 /// Longest expression; the pulls of some consumers carry theirs each time.
 const MAX_LENGTH: usize = 64 * 1024;
@@ -129,7 +131,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
             names: parser
                 .names
                 .iter()
-                .map(|name| PropertyFinder::new(name))
+                .map(|name| MessagePropertyFinder::new(name))
                 .collect(),
             ignored,
         }),
@@ -172,7 +174,11 @@ fn equal(mut left: SqlNode, right: SqlNode, differs: bool) -> SqlParseResult {
         left = SqlNode::Property(name);
         not = !differs;
     }
-    let equal = SqlNode::Compare(ComparisonOperator::Equal, Box::new(left), Box::new(right));
+    let equal = SqlNode::Compare(
+        SqlComparisonOperator::Equal,
+        Box::new(left),
+        Box::new(right),
+    );
     Ok(if not {
         SqlNode::Not(Box::new(equal))
     } else {
@@ -206,7 +212,7 @@ impl<'t> SqlParser<'t> {
         while self.take("OR")? {
             conditions.push(condition(self.and()?)?);
         }
-        Ok(SqlNode::Or(LogicalOperands::new(conditions)))
+        Ok(SqlNode::Or(SqlLogicalOperands::new(conditions)))
     }
 
     fn and(&mut self) -> SqlParseResult {
@@ -218,7 +224,7 @@ impl<'t> SqlParser<'t> {
         while self.take("AND")? {
             conditions.push(condition(self.equality()?)?);
         }
-        Ok(SqlNode::And(LogicalOperands::new(conditions)))
+        Ok(SqlNode::And(SqlLogicalOperands::new(conditions)))
     }
 
     fn equality(&mut self) -> SqlParseResult {
@@ -290,32 +296,32 @@ impl<'t> SqlParser<'t> {
         }
     }
 
-    fn operator(&mut self) -> SqlParseResult<Option<ComparisonOperator>> {
+    fn operator(&mut self) -> SqlParseResult<Option<SqlComparisonOperator>> {
         let operator = match self.token {
-            SqlToken::Symbol("<") => ComparisonOperator::Less,
-            SqlToken::Symbol("<=") => ComparisonOperator::LessOrEqual,
-            SqlToken::Symbol(">") => ComparisonOperator::Greater,
-            SqlToken::Symbol(">=") => ComparisonOperator::GreaterOrEqual,
+            SqlToken::Symbol("<") => SqlComparisonOperator::Less,
+            SqlToken::Symbol("<=") => SqlComparisonOperator::LessOrEqual,
+            SqlToken::Symbol(">") => SqlComparisonOperator::Greater,
+            SqlToken::Symbol(">=") => SqlComparisonOperator::GreaterOrEqual,
             _ => return Ok(None),
         };
         self.advance()?;
         Ok(Some(operator))
     }
 
-    fn part(&mut self) -> SqlParseResult<Option<SubstringMatcher>> {
-        let part: fn(String) -> SubstringMatcher = if self.take("CONTAINS")? {
-            |text| SubstringMatcher::Within(Box::new(Finder::new(&text).into_owned()))
+    fn part(&mut self) -> SqlParseResult<Option<SqlSubstringMatcher>> {
+        let part: fn(String) -> SqlSubstringMatcher = if self.take("CONTAINS")? {
+            |text| SqlSubstringMatcher::Within(Box::new(Finder::new(&text).into_owned()))
         } else if self.take("STARTSWITH")? {
-            |text| SubstringMatcher::Start(text.into_bytes().into())
+            |text| SqlSubstringMatcher::Start(text.into_bytes().into())
         } else if self.take("ENDSWITH")? {
-            |text| SubstringMatcher::End(text.into_bytes().into())
+            |text| SqlSubstringMatcher::End(text.into_bytes().into())
         } else {
             return Ok(None);
         };
         self.text().map(|text| Some(part(text)))
     }
 
-    fn pattern(&mut self) -> SqlParseResult<LikePattern> {
+    fn pattern(&mut self) -> SqlParseResult<SqlLikePattern> {
         let pattern = self.text()?;
         let escape = if self.take("ESCAPE")? {
             let text = self.text()?;
@@ -328,7 +334,7 @@ impl<'t> SqlParser<'t> {
         if pattern.len() > MAX_PATTERN {
             return Err(SqlSyntaxError::Pattern);
         }
-        LikePattern::new(&pattern, escape).ok_or(SqlSyntaxError::Pattern)
+        SqlLikePattern::new(&pattern, escape).ok_or(SqlSyntaxError::Pattern)
     }
 
     /// The list of IN, sorted.

@@ -26,27 +26,27 @@ const COMMITS_PER_VERSION: u64 = 500;
 const TOPIC_GROUP_SEPARATOR: char = '@';
 
 /// Offsets of one topic and group by queue id.
-pub type QueueOffsets = BTreeMap<i32, i64>;
+pub type ConsumerOffsetsByQueue = BTreeMap<i32, i64>;
 
-static NO_OFFSETS: QueueOffsets = QueueOffsets::new();
+static NO_OFFSETS: ConsumerOffsetsByQueue = ConsumerOffsetsByQueue::new();
 
-type OffsetsByTopic = HashMap<Box<str>, Arc<OffsetCell>>;
+type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<ConsumerOffsetCell>>;
 
 /// The offsets of one group on one topic. They are found with two look-ups, and then changed under
 /// their own lock.
 #[derive(Debug, Default)]
-struct OffsetCell {
+struct ConsumerOffsetCell {
     offsets: Mutex<GroupTopicOffsets>,
 }
 
 #[derive(Debug, Default, Clone)]
 struct GroupTopicOffsets {
-    committed: QueueOffsets,
-    pulled: QueueOffsets,
-    reset: QueueOffsets,
+    committed: ConsumerOffsetsByQueue,
+    pulled: ConsumerOffsetsByQueue,
+    reset: ConsumerOffsetsByQueue,
     /// On a slave: queues whose offset was committed here and that the master does not have yet,
     /// with the master's offset at that time.
-    own: QueueOffsets,
+    own: ConsumerOffsetsByQueue,
 }
 
 impl GroupTopicOffsets {
@@ -77,7 +77,7 @@ pub struct ConsumerOffsetManager {
     /// queues.
     is_split: bool,
     clock: Arc<dyn Clock>,
-    groups: RwLock<HashMap<Box<str>, OffsetsByTopic>>,
+    groups: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
     data_version: Mutex<DataVersion>,
     commits: AtomicU64,
     dirty: AtomicBool,
@@ -87,15 +87,15 @@ pub struct ConsumerOffsetManager {
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_copy: AtomicBool,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
-    unchecked: Mutex<HashMap<Box<str>, UncheckedOffsets>>,
+    unchecked: Mutex<HashMap<Box<str>, UncheckedConsumerOffsets>>,
 }
 
 #[derive(Debug, Default)]
-struct UncheckedOffsets {
+struct UncheckedConsumerOffsets {
     /// By queue: the highest offset of any group when the end was requested. Later commits come
     /// from consumers that have read here.
     queues: BTreeMap<i32, i64>,
-    groups: Vec<(Box<str>, Arc<OffsetCell>)>,
+    groups: Vec<(Box<str>, Arc<ConsumerOffsetCell>)>,
 }
 
 /// The result of a commit, through request 15 or with a pull.
@@ -173,13 +173,13 @@ impl ConsumerOffsetManager {
 
     /// Replaces the table by that of a file, or of a master (43).
     pub fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
-        let mut table: HashMap<Box<str>, OffsetsByTopic> = HashMap::new();
+        let mut table: HashMap<Box<str>, ConsumerOffsetsByTopic> = HashMap::new();
         let mut own = wrapper.slave_commit_table.unwrap_or_default();
         let light = wrapper
             .lmq_offset_table
             .unwrap_or_default()
             .into_iter()
-            .map(|(key, offset)| (key, QueueOffsets::from([(0, offset)])));
+            .map(|(key, offset)| (key, ConsumerOffsetsByQueue::from([(0, offset)])));
         for (key, offsets) in wrapper.offset_table.into_iter().chain(light) {
             let Some((topic, group)) = split_key(&key) else {
                 tracing::warn!(
@@ -188,7 +188,7 @@ impl ConsumerOffsetManager {
                 );
                 continue;
             };
-            let cell = OffsetCell {
+            let cell = ConsumerOffsetCell {
                 offsets: Mutex::new(GroupTopicOffsets {
                     committed: offsets,
                     own: own.remove(&key).unwrap_or_default(),
@@ -334,7 +334,7 @@ impl ConsumerOffsetManager {
     /// `cached_end_offset` returns `None` for a queue whose files were not read yet; then
     /// [`Self::report_queue_end`] must be called when they are.
     pub fn correct(&self, known_end: impl Fn(&str, i32) -> Option<i64>) {
-        let mut unchecked: HashMap<Box<str>, UncheckedOffsets> = HashMap::new();
+        let mut unchecked: HashMap<Box<str>, UncheckedConsumerOffsets> = HashMap::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
                 let of_topic = match unchecked.get_mut(topic) {
@@ -518,7 +518,7 @@ impl ConsumerOffsetManager {
     }
 
     /// All committed offsets of a group on a topic.
-    pub fn offsets(&self, group: &str, topic: &str) -> Option<QueueOffsets> {
+    pub fn offsets(&self, group: &str, topic: &str) -> Option<ConsumerOffsetsByQueue> {
         let offsets = self.cell(group, topic)?.offsets.lock().committed.clone();
         (!offsets.is_empty()).then_some(offsets)
     }
@@ -547,8 +547,8 @@ impl ConsumerOffsetManager {
     }
 
     /// For each queue of the topic, the smallest offset that any group but these has committed.
-    pub fn min_offsets(&self, topic: &str, except: &[&str]) -> QueueOffsets {
-        let mut smallest = QueueOffsets::new();
+    pub fn min_offsets(&self, topic: &str, except: &[&str]) -> ConsumerOffsetsByQueue {
+        let mut smallest = ConsumerOffsetsByQueue::new();
         for group in self.groups_of_topic(topic) {
             if except.contains(&group.as_str()) {
                 continue;
@@ -610,7 +610,7 @@ impl ConsumerOffsetManager {
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
-        let mut table: BTreeMap<String, QueueOffsets> = BTreeMap::new();
+        let mut table: BTreeMap<String, ConsumerOffsetsByQueue> = BTreeMap::new();
         let mut own: OffsetTable = BTreeMap::new();
         let mut light: BTreeMap<String, i64> = BTreeMap::new();
         let mut topics_of_group: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -684,11 +684,11 @@ impl ConsumerOffsetManager {
         }
     }
 
-    fn cell(&self, group: &str, topic: &str) -> Option<Arc<OffsetCell>> {
+    fn cell(&self, group: &str, topic: &str) -> Option<Arc<ConsumerOffsetCell>> {
         self.groups.read().get(group)?.get(topic).cloned()
     }
 
-    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<OffsetCell> {
+    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<ConsumerOffsetCell> {
         if let Some(cell) = self.cell(group, topic) {
             return cell;
         }
@@ -793,7 +793,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             again.offsets("G", "T"),
-            Some(QueueOffsets::from([(0, 5), (1, 7)]))
+            Some(ConsumerOffsetsByQueue::from([(0, 5), (1, 7)]))
         );
         assert_eq!(
             again.topics_of_group("G"),
@@ -814,7 +814,7 @@ mod tests {
         }]);
         assert_eq!(
             manager.offsets("G", "T"),
-            Some(QueueOffsets::from([(0, 9), (1, 7), (2, 4)]))
+            Some(ConsumerOffsetsByQueue::from([(0, 9), (1, 7), (2, 4)]))
         );
         assert_eq!(manager.query("H", "T", 0), Some(2));
     }
@@ -906,7 +906,7 @@ mod tests {
         let manager = ConsumerOffsetManager::load(path, Arc::new(SystemClock)).unwrap();
         assert_eq!(
             manager.offsets("G", "T"),
-            Some(QueueOffsets::from([(0, 5), (1, 7)]))
+            Some(ConsumerOffsetsByQueue::from([(0, 5), (1, 7)]))
         );
     }
 

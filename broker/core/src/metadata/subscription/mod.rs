@@ -11,7 +11,8 @@ use store::Clock;
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::committer::{
-    DeletedGroup, MetadataChanges, MetadataCommitError, MetadataCommitter, SubscriptionGroupRow,
+    DeletedSubscriptionGroup, MetadataChangeBatch, MetadataCommitError, MetadataCommitter,
+    SubscriptionGroupRow,
 };
 
 /// Groups that exist on every broker (upstream `SubscriptionGroupManager.init`).
@@ -111,7 +112,7 @@ impl SubscriptionGroupManager {
             return Some(Arc::clone(config));
         }
         let config = Arc::new(SubscriptionGroupConfig::new(group));
-        let change = MetadataChanges::of_groups([inner.row(&config)]);
+        let change = MetadataChangeBatch::of_groups([inner.row(&config)]);
         if let Err(error) = self.agreement.propose(change) {
             tracing::debug!(group, %error, "the consumer group is not created here");
             return Some(config);
@@ -130,7 +131,8 @@ impl SubscriptionGroupManager {
         let configs: Vec<SubscriptionGroupConfig> = configs.into_iter().collect();
         let mut inner = self.inner.write();
         let rows = configs.iter().map(|config| inner.row(config));
-        self.agreement.propose(MetadataChanges::of_groups(rows))?;
+        self.agreement
+            .propose(MetadataChangeBatch::of_groups(rows))?;
         for config in configs {
             tracing::info!(
                 group = config.group_name,
@@ -146,8 +148,8 @@ impl SubscriptionGroupManager {
     }
 
     /// Shows changes that were committed by another leader.
-    pub fn apply_committed(&self, changes: &[MetadataChanges]) {
-        if !changes.iter().any(MetadataChanges::touches_groups) {
+    pub fn apply_committed(&self, changes: &[MetadataChangeBatch]) {
+        if !changes.iter().any(MetadataChangeBatch::touches_groups) {
             return;
         }
         let mut inner = self.inner.write();
@@ -239,12 +241,12 @@ impl SubscriptionGroupManager {
     /// member of a dledger group also deletes the consumer offsets.
     pub fn delete(&self, group: &str, offsets: bool) -> Result<bool, MetadataCommitError> {
         let mut inner = self.inner.write();
-        self.agreement.propose(MetadataChanges {
-            deleted_groups: vec![DeletedGroup {
+        self.agreement.propose(MetadataChangeBatch {
+            deleted_groups: vec![DeletedSubscriptionGroup {
                 name: group.to_owned(),
                 offsets,
             }],
-            ..MetadataChanges::default()
+            ..MetadataChangeBatch::default()
         })?;
         let removed = inner.remove(group);
         if removed {
@@ -297,7 +299,7 @@ impl SubscriptionGroupManager {
             row.forbidden.insert(topic.to_owned(), changed);
         }
         self.agreement
-            .propose(MetadataChanges::of_groups([row.clone()]))?;
+            .propose(MetadataChangeBatch::of_groups([row.clone()]))?;
         tracing::info!(
             group = config.group_name,
             topic,
@@ -442,7 +444,7 @@ pub fn validate_group(group: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::committer::LocalFileCommitter;
+    use crate::metadata::committer::LocalMetadataCommitter;
 
     fn manager(directory: &std::path::Path) -> SubscriptionGroupManager {
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
@@ -450,7 +452,7 @@ mod tests {
             directory.join("subscriptionGroup.json"),
             Arc::clone(&saver),
             Arc::new(store::SystemClock),
-            Arc::new(LocalFileCommitter::new(saver)),
+            Arc::new(LocalMetadataCommitter::new(saver)),
         )
         .unwrap()
     }

@@ -25,9 +25,9 @@ pub use self::table::TopicTable;
 use self::table::{TopicSet, TopicsFile};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter};
-use crate::node::registrar::Registrar;
-use crate::node::stats::{BrokerStatsManager, GroupStats, TopicStats};
+use crate::metadata::committer::{MetadataChangeBatch, MetadataCommitError, MetadataCommitter};
+use crate::node::registrar::NamesrvRegistrar;
+use crate::node::stats::{BrokerStatsManager, ConsumerGroupGetStats, TopicStats};
 
 /// Longest name of a user's topic (upstream `TopicValidator.TOPIC_MAX_LENGTH`).
 pub const MAX_TOPIC_BYTES: usize = 127;
@@ -124,7 +124,7 @@ pub struct Topic {
 struct TopicRuntimeState {
     queues: Box<[OnceLock<Arc<ConsumeQueue>>]>,
     stats: OnceLock<TopicStats>,
-    group_stats: RwLock<HashMap<Box<str>, GroupStats>>,
+    group_stats: RwLock<HashMap<Box<str>, ConsumerGroupGetStats>>,
 }
 
 impl Topic {
@@ -210,7 +210,7 @@ impl Topic {
     }
 
     /// Counters of messages that a group has read from this topic.
-    pub fn group_stats(&self, manager: &BrokerStatsManager, group: &str) -> GroupStats {
+    pub fn group_stats(&self, manager: &BrokerStatsManager, group: &str) -> ConsumerGroupGetStats {
         let all = &self.touched().group_stats;
         if let Some(stats) = all.read().get(group) {
             return stats.clone();
@@ -265,7 +265,7 @@ pub struct TopicConfigManager {
     path: PathBuf,
     saver: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
-    registrar: Registrar,
+    registrar: NamesrvRegistrar,
     agreement: Arc<dyn MetadataCommitter>,
 }
 
@@ -276,7 +276,7 @@ impl TopicConfigManager {
         config: &BrokerConfig,
         saver: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        registrar: Registrar,
+        registrar: NamesrvRegistrar,
         agreement: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let stored: Option<TopicsFile> = if agreement.starts_empty() {
@@ -373,7 +373,7 @@ impl TopicConfigManager {
         let names: Vec<String> = configs.iter().map(|c| c.topic_name.clone()).collect();
         let _writing = self.writing.lock();
         self.agreement
-            .propose(MetadataChanges::of_topics(configs.iter().cloned()))?;
+            .propose(MetadataChangeBatch::of_topics(configs.iter().cloned()))?;
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
         for config in configs {
@@ -519,8 +519,8 @@ impl TopicConfigManager {
     }
 
     /// Shows changes that were committed by another leader.
-    pub fn apply_committed(&self, changes: &[MetadataChanges]) {
-        if !changes.iter().any(MetadataChanges::touches_topics) {
+    pub fn apply_committed(&self, changes: &[MetadataChangeBatch]) {
+        if !changes.iter().any(MetadataChangeBatch::touches_topics) {
             return;
         }
         let _writing = self.writing.lock();
@@ -592,9 +592,9 @@ impl TopicConfigManager {
     pub fn delete(&self, topic: &str) -> Result<bool, MetadataCommitError> {
         let _writing = self.writing.lock();
         // In a dledger group, every member deletes the topic's data when this change is committed.
-        self.agreement.propose(MetadataChanges {
+        self.agreement.propose(MetadataChangeBatch {
             deleted_topics: vec![topic.to_owned()],
-            ..MetadataChanges::default()
+            ..MetadataChangeBatch::default()
         })?;
         let before = self.table.load_full();
         if before.get(topic).is_none() {
@@ -632,7 +632,7 @@ impl TopicConfigManager {
         // If this is refused, the next registration tries again.
         let proposed = self
             .agreement
-            .propose(MetadataChanges::of_topics(changed.iter().cloned()));
+            .propose(MetadataChangeBatch::of_topics(changed.iter().cloned()));
         tracing::info!(?names, ?proposed, "order flags follow the name servers");
         if proposed.is_ok() {
             self.publish(&before, topics);
@@ -682,7 +682,7 @@ impl TopicConfigManager {
         config: TopicConfig,
     ) -> Result<Arc<Topic>, MetadataCommitError> {
         self.agreement
-            .propose(MetadataChanges::of_topics([config.clone()]))?;
+            .propose(MetadataChangeBatch::of_topics([config.clone()]))?;
         let name = config.topic_name.clone();
         let topic = Arc::new(Topic::new(config, None));
         let mut topics = before.topics.clone();
@@ -870,20 +870,20 @@ mod tests {
     use store::SystemClock;
 
     use super::*;
-    use crate::metadata::committer::LocalFileCommitter;
+    use crate::metadata::committer::LocalMetadataCommitter;
 
     struct TopicManagerFixture {
         directory: tempfile::TempDir,
         saver: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
-        _pending: crate::node::registrar::RegistrarReceiver,
-        registrar: Registrar,
+        _pending: crate::node::registrar::NamesrvRegistrarReceiver,
+        registrar: NamesrvRegistrar,
         config: BrokerConfig,
     }
 
     impl TopicManagerFixture {
         fn new() -> Self {
-            let (registrar, pending) = Registrar::new();
+            let (registrar, pending) = NamesrvRegistrar::new();
             Self {
                 directory: tempfile::tempdir().unwrap(),
                 saver: Arc::new(ConfigFileWriter::start().unwrap()),
@@ -906,7 +906,7 @@ mod tests {
                 Arc::clone(&self.saver),
                 clock,
                 self.registrar.clone(),
-                Arc::new(LocalFileCommitter::new(Arc::clone(&self.saver))),
+                Arc::new(LocalMetadataCommitter::new(Arc::clone(&self.saver))),
             )
             .unwrap()
         }

@@ -16,32 +16,32 @@ use super::Topic;
 /// A topic in a set that is searched by name. The name is stored only once, because there may be
 /// 100,000 topics.
 #[derive(Clone)]
-struct TopicByName(Arc<Topic>);
+struct NameKeyedTopic(Arc<Topic>);
 
-impl Borrow<str> for TopicByName {
+impl Borrow<str> for NameKeyedTopic {
     fn borrow(&self) -> &str {
         self.0.name()
     }
 }
 
-impl Hash for TopicByName {
+impl Hash for NameKeyedTopic {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.0.name().hash(state);
     }
 }
 
-impl PartialEq for TopicByName {
+impl PartialEq for NameKeyedTopic {
     fn eq(&self, other: &Self) -> bool {
         self.0.name() == other.0.name()
     }
 }
 
-impl Eq for TopicByName {}
+impl Eq for NameKeyedTopic {}
 
 /// Topics by name. Every send and every pull looks for one, and the standard hash function would
 /// take most of the time.
 #[derive(Clone, Default)]
-pub(super) struct TopicSet(HashSet<TopicByName, RandomState>);
+pub(super) struct TopicSet(HashSet<NameKeyedTopic, RandomState>);
 
 impl TopicSet {
     pub(super) fn with_capacity(topics: usize) -> Self {
@@ -57,12 +57,12 @@ impl TopicSet {
 
     /// Adds a topic. It replaces one with the same name.
     pub(super) fn put(&mut self, topic: Arc<Topic>) {
-        self.0.replace(TopicByName(topic));
+        self.0.replace(NameKeyedTopic(topic));
     }
 
     /// Adds a topic if there is none with the same name.
     pub(super) fn put_if_absent(&mut self, topic: &Arc<Topic>) {
-        self.0.insert(TopicByName(Arc::clone(topic)));
+        self.0.insert(NameKeyedTopic(Arc::clone(topic)));
     }
 
     pub(super) fn remove(&mut self, topic: &str) {

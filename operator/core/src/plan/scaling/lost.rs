@@ -8,10 +8,10 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use crate::build::{ClusterObjects, LABEL_GROUP};
+use crate::build::{DesiredKubeObjects, LABEL_GROUP};
 use crate::names;
 use crate::plan::{ObservedCluster, ObservedPod, ReplicationStatus};
-use crate::validate::ValidatedCluster;
+use crate::validate::ValidatedClusterSpec;
 
 /// How long a master must be absent before its group can be given up.
 pub(super) const MIN_ABSENCE_SECONDS: i64 = 300;
@@ -22,7 +22,7 @@ const ANNOTATION_STALE_ENTRY: &str = "rocketcluster.io/stale-lost-entry";
 
 /// The entry of a group in `lostBrokerGroups`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LostGroupEntry {
+pub(super) enum LostBrokerGroupEntry {
     Missing,
     Stale,
     Current,
@@ -45,28 +45,28 @@ fn possible_masters(observed: &ObservedCluster, group: i32) -> impl Iterator<Ite
 }
 
 pub(super) fn entry(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
-) -> LostGroupEntry {
+) -> LostBrokerGroupEntry {
     let name = names::broker_name(&cluster.broker.name_prefix, group);
     if !cluster.broker.scale_in.lost_broker_groups.contains(&name) {
-        return LostGroupEntry::Missing;
+        return LostBrokerGroupEntry::Missing;
     }
     let is_stale = observed
         .stateful_set(&names::broker_group(&cluster.name, group))
         .is_none_or(|set| set.annotations().contains_key(ANNOTATION_STALE_ENTRY))
         || possible_masters(observed, group).any(|pod| pod.server.is_some());
     if is_stale {
-        LostGroupEntry::Stale
+        LostBrokerGroupEntry::Stale
     } else {
-        LostGroupEntry::Current
+        LostBrokerGroupEntry::Current
     }
 }
 
 /// What a recorded absence is valid for. With the uid, a restored copy does not count. With the
 /// generation, neither does one from before a pause, during which the master may have been back.
-fn scope(cluster: &ValidatedCluster, set: &StatefulSet) -> Option<String> {
+fn scope(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Option<String> {
     Some(format!(
         "{}@{}",
         set.uid()?,
@@ -76,7 +76,7 @@ fn scope(cluster: &ValidatedCluster, set: &StatefulSet) -> Option<String> {
 
 /// Since when a group has had no master; `None` if it may have one.
 pub(super) fn absent_since(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
 ) -> Option<Timestamp> {
@@ -98,10 +98,10 @@ pub(super) fn absent_since(
 
 /// Adds the annotations for the next reconcile. `wanted` is the number of groups in the spec.
 pub(in crate::plan) fn annotate(
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     wanted: i32,
-    objects: &mut ClusterObjects,
+    objects: &mut DesiredKubeObjects,
 ) {
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
@@ -112,7 +112,7 @@ pub(in crate::plan) fn annotate(
         else {
             continue;
         };
-        if entry(cluster, observed, group) == LostGroupEntry::Stale {
+        if entry(cluster, observed, group) == LostBrokerGroupEntry::Stale {
             set.annotations_mut()
                 .insert(ANNOTATION_STALE_ENTRY.to_owned(), "true".to_owned());
         }
@@ -132,14 +132,14 @@ pub(in crate::plan) fn annotate(
 }
 
 /// What the user can do about a group without a master.
-pub(super) fn remedy(entry: LostGroupEntry, name: &str) -> Option<String> {
+pub(super) fn remedy(entry: LostBrokerGroupEntry, name: &str) -> Option<String> {
     const FIELD: &str = "spec.broker.scaleIn.lostBrokerGroups";
     let action = match entry {
-        LostGroupEntry::Missing => format!("name {name} in {FIELD}"),
-        LostGroupEntry::Stale => format!(
+        LostBrokerGroupEntry::Missing => format!("name {name} in {FIELD}"),
+        LostBrokerGroupEntry::Stale => format!(
             "remove {name} from {FIELD} and add it again, because the entry is older than this loss"
         ),
-        LostGroupEntry::Current => return None,
+        LostBrokerGroupEntry::Current => return None,
     };
     Some(format!(
         "start the master again; if it is gone for good, {action}: then the group is removed, and consumers lose what they have not read there"

@@ -7,7 +7,7 @@ use super::*;
 use crate::fixtures::{cluster, healthy};
 use crate::plan::{ReconcilePlan, plan};
 
-fn groups(groups: i32, more: Value) -> ValidatedCluster {
+fn groups(groups: i32, more: Value) -> ValidatedClusterSpec {
     let mut broker = json!({"groups": groups});
     for (field, value) in more.as_object().unwrap() {
         broker[field] = value.clone();
@@ -16,7 +16,7 @@ fn groups(groups: i32, more: Value) -> ValidatedCluster {
 }
 
 /// `orders:4`, or `!orders:4` for an ordered topic.
-fn inventory(topics: &[&str]) -> BrokerInventory {
+fn inventory(topics: &[&str]) -> BrokerMetadataInventory {
     let topic = |text: &&str| {
         let (name, queues) = text.trim_start_matches('!').split_once(':').unwrap();
         let topic = TopicSummary {
@@ -25,14 +25,14 @@ fn inventory(topics: &[&str]) -> BrokerInventory {
         };
         (name.to_owned(), topic)
     };
-    BrokerInventory {
+    BrokerMetadataInventory {
         topics: topics.iter().map(topic).collect(),
         consumer_groups: BTreeSet::from(["billing".to_owned()]),
     }
 }
 
 /// All masters tell these topics.
-fn observed(cluster: &ValidatedCluster, topics: &[&[&str]]) -> ObservedCluster {
+fn observed(cluster: &ValidatedClusterSpec, topics: &[&[&str]]) -> ObservedCluster {
     let mut observed = healthy(cluster);
     for (group, topics) in topics.iter().enumerate() {
         server(&mut observed, group).inventory = Some(Arc::new(inventory(topics)));
@@ -40,14 +40,14 @@ fn observed(cluster: &ValidatedCluster, topics: &[&[&str]]) -> ObservedCluster {
     observed
 }
 
-fn server(observed: &mut ObservedCluster, group: usize) -> &mut crate::plan::ServerReport {
+fn server(observed: &mut ObservedCluster, group: usize) -> &mut crate::plan::ObservedServerStatus {
     let name = format!("demo-broker-{group}-0");
     let mut pods = observed.pods.iter_mut();
     let pod = pods.find(|pod| pod.name == name).unwrap();
     pod.server.as_mut().unwrap()
 }
 
-fn note(observed: &mut ObservedCluster, group: i32, closed: GroupCloseReason) {
+fn note(observed: &mut ObservedCluster, group: i32, closed: BrokerGroupCloseReason) {
     let name = format!("demo-broker-{group}");
     let mut sets = observed.stateful_sets.iter_mut();
     let set = sets.find(|set| set.metadata.name.as_ref() == Some(&name));
@@ -130,7 +130,7 @@ fn a_closed_group_goes_when_everything_is_read() {
         json!({"scaleIn": {"ignoredConsumerGroups": ["old"], "ignoredTopics": ["%DLQ%x"]}});
     let all: [&[&str]; 3] = [&["a:4"], &["a:4"], &["a:4"]];
     let mut seen = observed(&three, &all);
-    note(&mut seen, 2, GroupCloseReason::Leaving);
+    note(&mut seen, 2, BrokerGroupCloseReason::Leaving);
     let quiet = UnreadMessages {
         quiet_ms: QUIET_MS,
         ..UnreadMessages::default()
@@ -197,7 +197,7 @@ fn a_closed_group_goes_when_everything_is_read() {
             );
         }
         assert_eq!(
-            BlockingBacklog(unread.clone()).is_stuck(),
+            ScaleInBlockingBacklog(unread.clone()).is_stuck(),
             is_stuck,
             "{unread:?}"
         );
@@ -226,7 +226,7 @@ fn a_closed_group_goes_when_everything_is_read() {
 fn a_larger_number_opens_a_group_again_and_a_hibernated_or_paused_cluster_keeps_its_groups() {
     let three = groups(3, json!({}));
     let mut seen = observed(&three, &[&["a:4"], &["a:4"], &["a:4"]]);
-    note(&mut seen, 2, GroupCloseReason::Leaving);
+    note(&mut seen, 2, BrokerGroupCloseReason::Leaving);
     let next = plan(&three, &seen);
     assert!(permission(&next, "demo-broker-2-0") && next.scaling.is_converged());
     for field in ["hibernated", "paused"] {
@@ -237,7 +237,10 @@ fn a_larger_number_opens_a_group_again_and_a_hibernated_or_paused_cluster_keeps_
             (3, &ScalingPlan::default())
         );
         assert!(!permission(&next, "demo-broker-2-0"), "{field}");
-        assert_eq!(required_reports(&still, &seen), RequiredReports::default());
+        assert_eq!(
+            required_reports(&still, &seen),
+            RequiredScalingReports::default()
+        );
     }
 }
 
@@ -280,7 +283,7 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
 
     let others: [&[&str]; 2] = [&["a:4", "!keyed:4"], &["a:4", "b:2"]];
     let mut seen = observed(&three, &others);
-    note(&mut seen, 2, GroupCloseReason::Joining);
+    note(&mut seen, 2, BrokerGroupCloseReason::Joining);
     assert!(required_reports(&three, &seen).inventory);
     let waits = plan(&three, &seen);
     assert_eq!(
@@ -391,7 +394,7 @@ fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
 /// Advances the clock, plans, and applies the StatefulSets.
 fn reconcile_after(
     seconds: i64,
-    cluster: &ValidatedCluster,
+    cluster: &ValidatedClusterSpec,
     seen: &mut ObservedCluster,
 ) -> ReconcilePlan {
     seen.now += SignedDuration::from_secs(seconds);
@@ -403,11 +406,15 @@ fn reconcile_after(
     next
 }
 
-fn is_removed_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut ObservedCluster) -> bool {
+fn is_removed_after(
+    seconds: i64,
+    cluster: &ValidatedClusterSpec,
+    seen: &mut ObservedCluster,
+) -> bool {
     removal(&reconcile_after(seconds, cluster, seen)).0 == ScaleInStep::Removing
 }
 
-fn with_lost_entry(count: i32) -> ValidatedCluster {
+fn with_lost_entry(count: i32) -> ValidatedClusterSpec {
     groups(
         count,
         json!({"scaleIn": {"lostBrokerGroups": ["broker-1"]}}),
@@ -451,13 +458,13 @@ fn only_an_uninterrupted_absence_of_this_groups_master_counts() {
     let mut woken = absent.clone();
     reconcile_after(
         1,
-        &ValidatedCluster {
+        &ValidatedClusterSpec {
             hibernated: true,
             ..smaller
         },
         &mut woken,
     );
-    let unpaused = ValidatedCluster {
+    let unpaused = ValidatedClusterSpec {
         generation: Some(99),
         ..given_up.clone()
     };

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::*;
-use crate::plan::scaling::{BrokerInventory, TopicSummary};
+use crate::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 
 /// A cluster whose pods are all outdated. `topics` says which groups have which topic.
 fn outdated_fleet(
     spec: serde_json::Value,
     topics: &[(&str, &[i32])],
-) -> (ValidatedCluster, ObservedCluster) {
+) -> (ValidatedClusterSpec, ObservedCluster) {
     let cluster = cluster(spec);
     let mut observed = with_replication(&cluster);
     new_image(&mut observed);
@@ -18,7 +18,7 @@ fn outdated_fleet(
     let groups = 0..cluster.broker.groups;
     for (group, master) in groups.map(|group| (group, master_of(&cluster, group))) {
         let here = topics.iter().filter(|(_, groups)| groups.contains(&group));
-        let inventory = BrokerInventory {
+        let inventory = BrokerMetadataInventory {
             topics: here
                 .map(|(name, _)| {
                     (
@@ -30,7 +30,7 @@ fn outdated_fleet(
                     )
                 })
                 .collect(),
-            ..BrokerInventory::default()
+            ..BrokerMetadataInventory::default()
         };
         let server = pod(&mut observed, &master).server.as_mut().unwrap();
         server.inventory = Some(Arc::new(inventory));
@@ -38,13 +38,13 @@ fn outdated_fleet(
     (cluster, observed)
 }
 
-fn master_of(cluster: &ValidatedCluster, group: i32) -> String {
+fn master_of(cluster: &ValidatedClusterSpec, group: i32) -> String {
     let ordinal = i32::from(cluster.mode == ClusterMode::DLedger);
     names::broker_pod(&cluster.name, group, ordinal)
 }
 
 /// The pods that restart together, until all have the new image.
-fn rounds(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> Vec<Vec<String>> {
+fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec<Vec<String>> {
     let mut rounds = Vec::new();
     loop {
         let plan = plan(cluster, observed);

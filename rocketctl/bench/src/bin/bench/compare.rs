@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use bench::load::{self, LoadReport, Workload};
+use bench::load::{self, BenchLoadReport, BenchWorkload};
 use clap::{Args, ValueEnum};
 
-use super::cost::{self, CheckArgs};
-use super::servers::{self, BenchCluster, BrokerImplementation, DeploymentMode};
+use super::cost::{self, BenchCostCheckArgs};
+use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
 use super::{failover, scenarios};
 
 #[derive(Args, Debug)]
-pub(crate) struct CompareArgs {
+pub(crate) struct BenchCompareArgs {
     /// What to measure; `all` measures every row.
     #[arg(
         long,
@@ -25,7 +25,7 @@ pub(crate) struct CompareArgs {
         default_value = "send,start,memory",
         value_delimiter = ','
     )]
-    rows: Vec<Scenario>,
+    rows: Vec<BenchScenario>,
     /// Pairs of runs for each load.
     #[arg(long, default_value_t = 5)]
     pub(super) pairs: usize,
@@ -63,7 +63,7 @@ pub(crate) struct CompareArgs {
 
 /// One block of results. Its name is also in the marks of the Markdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Scenario {
+pub(super) enum BenchScenario {
     /// Sends with ASYNC_FLUSH, a new one for each response: TPS, broker CPU per message, p50, p99.
     Send,
     /// 5,000 sends a second, independent of the responses: p50, p99.
@@ -124,33 +124,33 @@ pub(super) enum Scenario {
     All,
 }
 
-const ALL: [Scenario; 26] = [
-    Scenario::Send,
-    Scenario::Open,
-    Scenario::Transactions,
-    Scenario::SyncFlush,
-    Scenario::Pull,
-    Scenario::Filter,
-    Scenario::Timers,
-    Scenario::Grpc,
-    Scenario::Pop,
-    Scenario::Leases,
-    Scenario::Memory,
-    Scenario::Signed,
-    Scenario::Tls,
-    Scenario::Access,
-    Scenario::Console,
-    Scenario::Start,
-    Scenario::Restart,
-    Scenario::Queues,
-    Scenario::Backlog,
-    Scenario::Stall,
-    Scenario::Throttled,
-    Scenario::FirstSecond,
-    Scenario::Cost,
-    Scenario::SyncMaster,
-    Scenario::Dledger,
-    Scenario::Failover,
+const ALL: [BenchScenario; 26] = [
+    BenchScenario::Send,
+    BenchScenario::Open,
+    BenchScenario::Transactions,
+    BenchScenario::SyncFlush,
+    BenchScenario::Pull,
+    BenchScenario::Filter,
+    BenchScenario::Timers,
+    BenchScenario::Grpc,
+    BenchScenario::Pop,
+    BenchScenario::Leases,
+    BenchScenario::Memory,
+    BenchScenario::Signed,
+    BenchScenario::Tls,
+    BenchScenario::Access,
+    BenchScenario::Console,
+    BenchScenario::Start,
+    BenchScenario::Restart,
+    BenchScenario::Queues,
+    BenchScenario::Backlog,
+    BenchScenario::Stall,
+    BenchScenario::Throttled,
+    BenchScenario::FirstSecond,
+    BenchScenario::Cost,
+    BenchScenario::SyncMaster,
+    BenchScenario::Dledger,
+    BenchScenario::Failover,
 ];
 
 /// Seconds at the beginning of each run that are not measured.
@@ -171,7 +171,7 @@ const MIN_FREE_DISK_FOR_CHECK: f64 = 0.12;
 
 /// Settings and directories of a run.
 pub(super) struct BenchContext<'a> {
-    pub(super) args: &'a CompareArgs,
+    pub(super) args: &'a BenchCompareArgs,
     pub(super) dir: PathBuf,
     /// The part of the disk that must be free.
     least_free: f64,
@@ -182,7 +182,7 @@ pub(super) struct BenchContext<'a> {
 
 /// A line of the result table.
 #[derive(Debug)]
-pub(super) struct ResultRow {
+pub(super) struct BenchResultRow {
     pub(super) what: String,
     pub(super) original: String,
     pub(super) ours: String,
@@ -192,10 +192,10 @@ pub(super) struct ResultRow {
     pub(super) met: Option<bool>,
 }
 
-impl ResultRow {
+impl BenchResultRow {
     /// An absolute result of our broker that must not be above `bar`.
     pub(super) fn at_most(what: impl Into<String>, ours: f64, unit: &str, bar: f64) -> Self {
-        ResultRow {
+        BenchResultRow {
             what: what.into(),
             original: "–".into(),
             ours: format!("{} {unit}", format_number(ours)),
@@ -208,7 +208,7 @@ impl ResultRow {
 
     /// The same without a bar.
     pub(super) fn reported(what: impl Into<String>, ours: f64, unit: &str) -> Self {
-        ResultRow {
+        BenchResultRow {
             bar: "–".into(),
             met: None,
             ..Self::at_most(what, ours, unit, f64::MAX)
@@ -216,7 +216,7 @@ impl ResultRow {
     }
 
     pub(super) fn upstream(self, value: f64, unit: &str, better: f64) -> Self {
-        ResultRow {
+        BenchResultRow {
             original: format!("{} {unit}", format_number(value)),
             better: format!("{better:.2}×"),
             ..self
@@ -245,18 +245,18 @@ fn format_number(value: f64) -> String {
 }
 
 /// A measured value of a pair of runs.
-pub(super) struct ComparedMetric {
+pub(super) struct ComparedBenchMetric {
     what: &'static str,
     unit: &'static str,
-    value: fn(&LoadReport) -> f64,
+    value: fn(&BenchLoadReport) -> f64,
     more_is_better: bool,
     /// The least ratio.
     bar: Option<f64>,
 }
 
-impl ComparedMetric {
+impl ComparedBenchMetric {
     pub(super) fn tps(bar: f64) -> Self {
-        ComparedMetric {
+        ComparedBenchMetric {
             what: "TPS",
             unit: "/s",
             value: |r| r.messages_per_second,
@@ -266,7 +266,7 @@ impl ComparedMetric {
     }
 
     pub(super) fn cpu(bar: f64) -> Self {
-        ComparedMetric {
+        ComparedBenchMetric {
             what: "broker CPU per message",
             unit: "µs",
             value: |r| r.broker_cpu_us_per_message.unwrap_or(f64::NAN),
@@ -276,7 +276,7 @@ impl ComparedMetric {
     }
 
     pub(super) fn p50() -> Self {
-        ComparedMetric {
+        ComparedBenchMetric {
             what: "p50",
             unit: "ms",
             value: |r| r.p50_ms,
@@ -286,7 +286,7 @@ impl ComparedMetric {
     }
 
     pub(super) fn p99(bar: Option<f64>) -> Self {
-        ComparedMetric {
+        ComparedBenchMetric {
             what: "p99",
             value: |r| r.p99_ms,
             bar,
@@ -295,10 +295,10 @@ impl ComparedMetric {
     }
 }
 
-pub(super) fn run(args: &CompareArgs) -> Result<()> {
+pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
     ensure!((1..=50).contains(&args.pairs), "--pairs: 1 to 50");
     ensure!((1..=1_000).contains(&args.kills), "--kills: 1 to 1,000");
-    let rows: Vec<Scenario> = if args.rows.contains(&Scenario::All) {
+    let rows: Vec<BenchScenario> = if args.rows.contains(&BenchScenario::All) {
         ALL.to_vec()
     } else {
         args.rows.clone()
@@ -350,11 +350,11 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
 
 /// Runs a measurement of our broker alone, in a directory of its own.
 pub(super) fn for_check<T>(
-    args: &CheckArgs,
+    args: &BenchCostCheckArgs,
     measure: impl FnOnce(&BenchContext<'_>) -> Result<T>,
 ) -> Result<T> {
     let name = format!("bench-check-{}", std::process::id());
-    let args = CompareArgs {
+    let args = BenchCompareArgs {
         rows: Vec::new(),
         pairs: 1,
         duration: 1.0,
@@ -392,48 +392,48 @@ fn cache_dir() -> Result<PathBuf> {
         .join("rocketcluster"))
 }
 
-fn name_of(row: Scenario) -> String {
+fn name_of(row: BenchScenario) -> String {
     row.to_possible_value()
         .map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
 impl BenchContext<'_> {
-    fn row(&self, row: Scenario) -> Result<Vec<ResultRow>> {
+    fn row(&self, row: BenchScenario) -> Result<Vec<BenchResultRow>> {
         match row {
-            Scenario::Send => scenarios::send(self),
-            Scenario::Open => scenarios::open(self),
-            Scenario::Transactions => scenarios::transactions(self),
-            Scenario::SyncFlush => scenarios::sync_flush(self),
-            Scenario::Pull => scenarios::pull(self),
-            Scenario::Filter => scenarios::filter(self),
-            Scenario::Timers => scenarios::timers(self),
-            Scenario::Grpc => scenarios::grpc(self),
-            Scenario::Pop => scenarios::pop(self),
-            Scenario::Leases => scenarios::leases(self),
-            Scenario::Memory => scenarios::memory(self),
-            Scenario::Signed => scenarios::signed(self),
-            Scenario::Tls => scenarios::tls(self),
-            Scenario::Access => scenarios::access(self),
-            Scenario::Console => super::console::measure(self),
-            Scenario::Start => scenarios::start(self),
-            Scenario::Restart => scenarios::restart(self),
-            Scenario::Queues => scenarios::queues(self),
-            Scenario::Backlog => scenarios::backlog(self),
-            Scenario::Stall => scenarios::stall(self),
-            Scenario::Throttled => scenarios::throttled(self),
-            Scenario::FirstSecond => scenarios::first_second(self),
-            Scenario::Cost => cost::measure(self),
-            Scenario::SyncMaster => scenarios::sync_master(self),
-            Scenario::Dledger => scenarios::dledger(self),
-            Scenario::Failover => failover::measure(self),
-            Scenario::All => bail!("`all` is not a row"),
+            BenchScenario::Send => scenarios::send(self),
+            BenchScenario::Open => scenarios::open(self),
+            BenchScenario::Transactions => scenarios::transactions(self),
+            BenchScenario::SyncFlush => scenarios::sync_flush(self),
+            BenchScenario::Pull => scenarios::pull(self),
+            BenchScenario::Filter => scenarios::filter(self),
+            BenchScenario::Timers => scenarios::timers(self),
+            BenchScenario::Grpc => scenarios::grpc(self),
+            BenchScenario::Pop => scenarios::pop(self),
+            BenchScenario::Leases => scenarios::leases(self),
+            BenchScenario::Memory => scenarios::memory(self),
+            BenchScenario::Signed => scenarios::signed(self),
+            BenchScenario::Tls => scenarios::tls(self),
+            BenchScenario::Access => scenarios::access(self),
+            BenchScenario::Console => super::console::measure(self),
+            BenchScenario::Start => scenarios::start(self),
+            BenchScenario::Restart => scenarios::restart(self),
+            BenchScenario::Queues => scenarios::queues(self),
+            BenchScenario::Backlog => scenarios::backlog(self),
+            BenchScenario::Stall => scenarios::stall(self),
+            BenchScenario::Throttled => scenarios::throttled(self),
+            BenchScenario::FirstSecond => scenarios::first_second(self),
+            BenchScenario::Cost => cost::measure(self),
+            BenchScenario::SyncMaster => scenarios::sync_master(self),
+            BenchScenario::Dledger => scenarios::dledger(self),
+            BenchScenario::Failover => failover::measure(self),
+            BenchScenario::All => bail!("`all` is not a row"),
         }
     }
 
     pub(super) fn start(
         &self,
         side: BrokerImplementation,
-        mode: DeploymentMode,
+        mode: BenchDeploymentMode,
         extra: &str,
     ) -> Result<BenchCluster> {
         self.check_space()?;
@@ -452,7 +452,7 @@ impl BenchContext<'_> {
         servers::start_under(
             wrap,
             BrokerImplementation::Ours,
-            DeploymentMode::Alone,
+            BenchDeploymentMode::Alone,
             &dir,
             &self.cache,
             extra,
@@ -463,7 +463,7 @@ impl BenchContext<'_> {
     pub(super) fn start_in(&self, dir: &Path, extra: &str) -> Result<BenchCluster> {
         servers::start(
             BrokerImplementation::Ours,
-            DeploymentMode::Alone,
+            BenchDeploymentMode::Alone,
             dir,
             &self.cache,
             extra,
@@ -490,9 +490,9 @@ impl BenchContext<'_> {
         &self,
         label: &str,
         [original, ours]: [&BenchCluster; 2],
-        load: &dyn Fn(&BenchCluster) -> Workload,
-        measures: &[ComparedMetric],
-    ) -> Result<Vec<ResultRow>> {
+        load: &dyn Fn(&BenchCluster) -> BenchWorkload,
+        measures: &[ComparedBenchMetric],
+    ) -> Result<Vec<BenchResultRow>> {
         self.prepared_pairs(label, [original, ours], &|_| Ok(()), load, measures)
     }
 
@@ -502,22 +502,23 @@ impl BenchContext<'_> {
         label: &str,
         [original, ours]: [&BenchCluster; 2],
         prepare: &dyn Fn(&BenchCluster) -> Result<()>,
-        load: &dyn Fn(&BenchCluster) -> Workload,
-        measures: &[ComparedMetric],
-    ) -> Result<Vec<ResultRow>> {
-        let measure = |servers: &BenchCluster, seconds: f64, warmup: f64| -> Result<LoadReport> {
-            // Writes back what the last run left in the page cache, so that this run need not.
-            rustix::fs::sync();
-            servers.freeze(false)?;
-            prepare(servers)?;
-            let report = load::run(&Workload {
-                warmup: Duration::from_secs_f64(warmup),
-                duration: Duration::from_secs_f64(seconds),
-                ..load(servers)
-            });
-            servers.freeze(true)?;
-            report
-        };
+        load: &dyn Fn(&BenchCluster) -> BenchWorkload,
+        measures: &[ComparedBenchMetric],
+    ) -> Result<Vec<BenchResultRow>> {
+        let measure =
+            |servers: &BenchCluster, seconds: f64, warmup: f64| -> Result<BenchLoadReport> {
+                // Writes back what the last run left in the page cache, so that this run need not.
+                rustix::fs::sync();
+                servers.freeze(false)?;
+                prepare(servers)?;
+                let report = load::run(&BenchWorkload {
+                    warmup: Duration::from_secs_f64(warmup),
+                    duration: Duration::from_secs_f64(seconds),
+                    ..load(servers)
+                });
+                servers.freeze(true)?;
+                report
+            };
         original.freeze(true)?;
         ours.freeze(true)?;
         let mut title = label.to_owned();
@@ -551,7 +552,7 @@ impl BenchContext<'_> {
     }
 
     /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
-    fn warm(&self, run: impl Fn() -> Result<LoadReport>) -> Result<(bool, String)> {
+    fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
         let mut costs = Vec::new();
         loop {
             // The CPU time per message is a better measure than the throughput, because other
@@ -569,7 +570,7 @@ impl BenchContext<'_> {
         }
     }
 
-    fn render(&self, row: Scenario, lines: &[ResultRow]) -> String {
+    fn render(&self, row: BenchScenario, lines: &[BenchResultRow]) -> String {
         let args = self.args;
         let mut t = String::new();
         let _ = writeln!(
@@ -631,8 +632,8 @@ fn cpu_model() -> String {
         )
 }
 
-fn describe_pair(a: &LoadReport, b: &LoadReport) -> String {
-    let cpu = |r: &LoadReport| r.broker_cpu_us_per_message.unwrap_or(f64::NAN);
+fn describe_pair(a: &BenchLoadReport, b: &BenchLoadReport) -> String {
+    let cpu = |r: &BenchLoadReport| r.broker_cpu_us_per_message.unwrap_or(f64::NAN);
     let mut text = format!(
         "{:.0}/s and {:.0}/s; {:.1} and {:.1} µs; p99 {:.2} and {:.2} ms",
         a.messages_per_second,
@@ -655,8 +656,8 @@ fn describe_pair(a: &LoadReport, b: &LoadReport) -> String {
     text
 }
 
-impl ComparedMetric {
-    fn line(&self, label: &str, pairs: &[(LoadReport, LoadReport)]) -> ResultRow {
+impl ComparedBenchMetric {
+    fn line(&self, label: &str, pairs: &[(BenchLoadReport, BenchLoadReport)]) -> BenchResultRow {
         let better: Vec<f64> = pairs
             .iter()
             .map(|(a, b)| {
@@ -668,14 +669,14 @@ impl ComparedMetric {
         let (low, high) = better
             .iter()
             .fold((f64::MAX, f64::MIN), |(l, h), &x| (l.min(x), h.max(x)));
-        let side = |f: &dyn Fn(&(LoadReport, LoadReport)) -> f64| {
+        let side = |f: &dyn Fn(&(BenchLoadReport, BenchLoadReport)) -> f64| {
             format!(
                 "{} {}",
                 format_number(median(pairs.iter().map(f))),
                 self.unit
             )
         };
-        ResultRow {
+        BenchResultRow {
             what: format!("{label} {}", self.what),
             original: side(&|p| (self.value)(&p.0)),
             ours: side(&|p| (self.value)(&p.1)),

@@ -8,9 +8,9 @@ use anyhow::Result;
 use bench::process;
 use serde_json::{Value, json};
 
-use super::compare::{BenchContext, ResultRow, median};
+use super::compare::{BenchContext, BenchResultRow, median};
 use super::scenarios::{ASYNC, MIB};
-use super::servers::{BrokerImplementation, DeploymentMode};
+use super::servers::{BenchDeploymentMode, BrokerImplementation};
 
 const BROKERS: usize = 50;
 const TOPICS: usize = 5_000;
@@ -22,7 +22,7 @@ const PAGE_LOADS: usize = 5;
 const WATCHED: Duration = Duration::from_secs(60);
 
 /// The row `console`.
-pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let dir = bench.dir.join("ours");
     for broker in 0..BROKERS {
         let directory = dir.join(format!("b{broker}/store/config"));
@@ -31,7 +31,7 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     }
     let servers = bench.start(
         BrokerImplementation::Ours,
-        DeploymentMode::Masters(BROKERS),
+        BenchDeploymentMode::Masters(BROKERS),
         ASYNC,
     )?;
     let console = servers.console()?;
@@ -47,8 +47,8 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         .map(|name| Ok(timed(&format!("/assets/{name}"))?.1))
         .sum::<Result<usize>>()?;
     let mut lines = vec![
-        ResultRow::at_most("first page", first, "ms", 100.0),
-        ResultRow::at_most(
+        BenchResultRow::at_most("first page", first, "ms", 100.0),
+        BenchResultRow::at_most(
             "first page with its style, script and icon",
             (size + assets) as f64 / 1024.0,
             "KiB",
@@ -70,8 +70,8 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         let again = (0..PAGE_LOADS).map(|_| Ok(timed(path)?.0));
         let again = median(again.collect::<Result<Vec<_>>>()?.into_iter());
         let opened = format!("{cluster} {page}, opened first");
-        lines.push(ResultRow::at_most(opened, fresh, "ms", 300.0));
-        lines.push(ResultRow::at_most(
+        lines.push(BenchResultRow::at_most(opened, fresh, "ms", 300.0));
+        lines.push(BenchResultRow::at_most(
             format!("{cluster} {page}, opened again, median of {PAGE_LOADS}"),
             again,
             "ms",
@@ -96,13 +96,13 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         let busy = (cpu()? - busy) / seconds - idle;
         let open = format!("{cluster} a browser shows the {page},");
         lines.extend([
-            ResultRow::at_most(
+            BenchResultRow::at_most(
                 format!("{open} requests to all brokers"),
                 (servers.requests()? - asked) as f64 / seconds * 60.0,
                 "/min",
                 350.0,
             ),
-            ResultRow::at_most(
+            BenchResultRow::at_most(
                 format!("{open} CPU time of a broker"),
                 (busy / BROKERS as f64 * 100.0).max(0.0),
                 "% of a core",
@@ -111,7 +111,7 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         ]);
     }
     let (memory, _) = process::memory(console.pid())?;
-    lines.push(ResultRow::at_most(
+    lines.push(BenchResultRow::at_most(
         format!("{cluster} RSS of the console"),
         memory as f64 / MIB,
         "MiB",

@@ -8,18 +8,18 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use bench::load::{self, Workload, WorkloadKind};
+use bench::load::{self, BenchWorkload, BenchWorkloadKind};
 use clap::{Args, ValueEnum};
 
-use super::compare::{BenchContext, ResultRow};
+use super::compare::{BenchContext, BenchResultRow};
 use super::scenarios::{self, installed};
 use super::servers::BenchCluster;
 
 #[derive(Args, Debug)]
-pub(crate) struct CheckArgs {
+pub(crate) struct BenchCostCheckArgs {
     /// What to count. Default: everything.
     #[arg(value_enum)]
-    counts: Vec<CostMetric>,
+    counts: Vec<PerMessageCostMetric>,
     /// Directory for the store of the broker. Default: a temporary directory.
     #[arg(long)]
     pub(super) work_dir: Option<PathBuf>,
@@ -30,7 +30,7 @@ pub(crate) struct CheckArgs {
 
 /// What is counted of a message in the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum CostMetric {
+pub(super) enum PerMessageCostMetric {
     /// User instructions of a send.
     Send,
     /// User instructions of a pulled message that is in the memory of the broker.
@@ -47,7 +47,7 @@ pub(super) enum CostMetric {
     HandOffs,
 }
 
-impl CostMetric {
+impl PerMessageCostMetric {
     /// The highest value that passes, some per cent above what is measured.
     fn threshold(self) -> f64 {
         match self {
@@ -80,7 +80,7 @@ impl CostMetric {
 
     fn measure(self, bench: &BenchContext<'_>, profiles: Option<&Path>) -> Result<f64> {
         let profile = profiles.map(|dir| dir.join(format!("{self:?}.callgrind")));
-        let instructions = |conf, before: SetupFn, measured: WorkloadFn| {
+        let instructions = |conf, before: BenchSetupFn, measured: BenchWorkloadFn| {
             instructions(bench, conf, before, measured, profile.as_deref())
         };
         match self {
@@ -99,10 +99,10 @@ impl CostMetric {
 }
 
 /// Puts load on the broker; returns how many messages that were.
-type WorkloadFn = fn(&BenchCluster) -> Result<u64>;
+type BenchWorkloadFn = fn(&BenchCluster) -> Result<u64>;
 /// Creates topics, files and buffers, which must not be counted; returns connections that stay
 /// open.
-type SetupFn = fn(&BenchCluster) -> Result<Option<TcpStream>>;
+type BenchSetupFn = fn(&BenchCluster) -> Result<Option<TcpStream>>;
 
 const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
 /// So little memory for new messages that most pulls read from files.
@@ -124,11 +124,11 @@ const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a broker may take for [`MEASURED`] messages while its instructions are counted.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    let counts = CostMetric::value_variants().iter();
-    let line = |count: &CostMetric| {
+pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let counts = PerMessageCostMetric::value_variants().iter();
+    let line = |count: &PerMessageCostMetric| {
         let value = count.measure(bench, None)?;
-        Ok(ResultRow::at_most(
+        Ok(BenchResultRow::at_most(
             count.description(),
             value,
             "",
@@ -162,9 +162,9 @@ fn at_least(messages: u64, load: impl Fn() -> Result<u64>) -> Result<u64> {
 }
 
 fn sends(servers: &BenchCluster, connections: usize, seconds: f64) -> Result<u64> {
-    let report = load::run(&Workload {
+    let report = load::run(&BenchWorkload {
         duration: Duration::from_secs_f64(seconds),
-        ..Workload::sends(servers.broker, connections, 1)
+        ..BenchWorkload::sends(servers.broker, connections, 1)
     })?;
     ensure!(report.failures == 0, "refused: {:?}", report.first_failure);
     Ok(report.messages)
@@ -187,24 +187,24 @@ fn measured_sends(servers: &BenchCluster) -> Result<u64> {
 
 /// Sends messages to pull, and pulls once so that everything is created.
 fn fill(servers: &BenchCluster) -> Result<Option<TcpStream>> {
-    scenarios::send_messages(&Workload::sends(servers.broker, 4, 4), TO_PULL)?;
-    pulls(Workload::sends(servers.broker, 4, 1), 0.5)?;
+    scenarios::send_messages(&BenchWorkload::sends(servers.broker, 4, 4), TO_PULL)?;
+    pulls(BenchWorkload::sends(servers.broker, 4, 1), 0.5)?;
     Ok(None)
 }
 
 fn fill_filtered(servers: &BenchCluster) -> Result<Option<TcpStream>> {
-    let load = scenarios::filtered(Workload::sends(servers.broker, 4, 4));
+    let load = scenarios::filtered(BenchWorkload::sends(servers.broker, 4, 4));
     scenarios::send_messages(&load, TO_PULL)?;
     pulls(
-        scenarios::filtering(Workload::sends(servers.broker, 4, 1)),
+        scenarios::filtering(BenchWorkload::sends(servers.broker, 4, 1)),
         0.5,
     )?;
     Ok(None)
 }
 
-fn pulls(load: Workload, seconds: f64) -> Result<u64> {
-    let report = load::run(&Workload {
-        kind: WorkloadKind::Pull { count: 32 },
+fn pulls(load: BenchWorkload, seconds: f64) -> Result<u64> {
+    let report = load::run(&BenchWorkload {
+        kind: BenchWorkloadKind::Pull { count: 32 },
         duration: Duration::from_secs_f64(seconds),
         ..load
     })?;
@@ -214,14 +214,14 @@ fn pulls(load: Workload, seconds: f64) -> Result<u64> {
 
 fn measured_pulls(servers: &BenchCluster) -> Result<u64> {
     at_least(MEASURED, || {
-        pulls(Workload::sends(servers.broker, 4, 1), 3.0)
+        pulls(BenchWorkload::sends(servers.broker, 4, 1), 3.0)
     })
 }
 
 fn measured_filter(servers: &BenchCluster) -> Result<u64> {
     at_least(MEASURED, || {
         pulls(
-            scenarios::filtering(Workload::sends(servers.broker, 4, 1)),
+            scenarios::filtering(BenchWorkload::sends(servers.broker, 4, 1)),
             3.0,
         )
     })
@@ -231,8 +231,8 @@ fn measured_filter(servers: &BenchCluster) -> Result<u64> {
 fn instructions(
     bench: &BenchContext<'_>,
     conf: &str,
-    before: SetupFn,
-    measured: WorkloadFn,
+    before: BenchSetupFn,
+    measured: BenchWorkloadFn,
     profile: Option<&Path>,
 ) -> Result<f64> {
     let out = bench.dir.join("callgrind");
@@ -326,10 +326,10 @@ fn written<T>(file: &Path, read: impl Fn(&str) -> Option<T>) -> Result<T> {
 }
 
 /// Fails if one of the counts is above its bar in every attempt.
-pub(super) fn check(args: &CheckArgs) -> Result<()> {
+pub(super) fn check(args: &BenchCostCheckArgs) -> Result<()> {
     tools()?;
     let mut left = match &args.counts[..] {
-        [] => CostMetric::value_variants().to_vec(),
+        [] => PerMessageCostMetric::value_variants().to_vec(),
         some => some.to_vec(),
     };
     for _ in 0..TRIES {
@@ -353,6 +353,9 @@ pub(super) fn check(args: &CheckArgs) -> Result<()> {
             return Ok(());
         }
     }
-    let over: Vec<&str> = left.into_iter().map(CostMetric::description).collect();
+    let over: Vec<&str> = left
+        .into_iter()
+        .map(PerMessageCostMetric::description)
+        .collect();
     bail!("over the bar: {}", over.join(", "))
 }

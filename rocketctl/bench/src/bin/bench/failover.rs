@@ -15,9 +15,9 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use tokio::task::JoinHandle;
 
-use super::compare::{BenchContext, ResultRow, median};
+use super::compare::{BenchContext, BenchResultRow, median};
 use super::scenarios::{ASYNC, SYNC};
-use super::servers::{BenchCluster, BrokerImplementation, DeploymentMode};
+use super::servers::{BenchCluster, BenchDeploymentMode, BrokerImplementation};
 
 const SENDERS: usize = 4;
 const BODY: &[u8] = &[b'x'; 1024];
@@ -33,20 +33,20 @@ const STEADY_PERIOD: Duration = Duration::from_millis(500);
 
 /// When sends were acknowledged; `.0` is the time at which each began.
 #[derive(Default)]
-struct SharedSenderState {
+struct FailoverBenchSenderState {
     acknowledged: Mutex<Vec<(Instant, Instant)>>,
     to: AtomicUsize,
     stop: AtomicBool,
 }
 
-struct SenderTasks {
-    seen: Arc<SharedSenderState>,
+struct FailoverBenchSenders {
+    seen: Arc<FailoverBenchSenderState>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl SenderTasks {
+impl FailoverBenchSenders {
     fn start(brokers: &[SocketAddr]) -> Self {
-        let seen = Arc::<SharedSenderState>::default();
+        let seen = Arc::<FailoverBenchSenderState>::default();
         let brokers: Vec<String> = brokers.iter().map(ToString::to_string).collect();
         let tasks = (0..SENDERS)
             .map(|_| tokio::spawn(send_loop(brokers.clone(), Arc::clone(&seen))))
@@ -114,7 +114,7 @@ fn message() -> RemotingCommand {
 }
 
 /// Sends one message after the other to any broker that accepts it.
-async fn send_loop(brokers: Vec<String>, seen: Arc<SharedSenderState>) {
+async fn send_loop(brokers: Vec<String>, seen: Arc<FailoverBenchSenderState>) {
     let client = RemotingClient::new(ClientConfig::default());
     while !seen.stop.load(Ordering::Relaxed) {
         let to = seen.to.load(Ordering::Relaxed);
@@ -154,18 +154,22 @@ async fn wait_for_stable_leader(admin: &AdminClient, brokers: &[SocketAddr]) -> 
     }
 }
 
-pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let mut lines = Vec::new();
     for (flush, name) in [(ASYNC, "ASYNC_FLUSH"), (SYNC, "SYNC_FLUSH")] {
-        let mut group = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, flush)?;
+        let mut group = bench.start(
+            BrokerImplementation::Ours,
+            BenchDeploymentMode::Dledger,
+            flush,
+        )?;
         let (killed, handed) = runtime.block_on(measure_downtimes(&mut group, bench.args.kills))?;
         let longest = |of: &[f64]| of.iter().copied().fold(0.0, f64::max);
         let count = bench.args.kills;
         lines.extend([
-            ResultRow::at_most(
+            BenchResultRow::at_most(
                 format!(
                     "{name}: kill -9 of the leader to the first accepted send, median of {count}"
                 ),
@@ -173,8 +177,8 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
                 "ms",
                 1_500.0,
             ),
-            ResultRow::at_most("the longest of them", longest(&killed), "ms", 3_000.0),
-            ResultRow::at_most(
+            BenchResultRow::at_most("the longest of them", longest(&killed), "ms", 3_000.0),
+            BenchResultRow::at_most(
                 format!(
                     "{name}: longest gap in sends during a leadership transfer, longest of {count}"
                 ),
@@ -182,7 +186,7 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
                 "ms",
                 200.0,
             ),
-            ResultRow::reported("their median", median(handed.iter().copied()), "ms"),
+            BenchResultRow::reported("their median", median(handed.iter().copied()), "ms"),
         ]);
     }
     Ok(lines)
@@ -196,7 +200,7 @@ async fn measure_downtimes(group: &mut BenchCluster, count: usize) -> Result<(Ve
     let (mut killed, mut handed) = (Vec::new(), Vec::new());
     for n in 1..=count {
         let leader = wait_for_stable_leader(&admin, &brokers).await?;
-        let senders = SenderTasks::start(&brokers);
+        let senders = FailoverBenchSenders::start(&brokers);
         senders.first_after(Instant::now()).await?;
         tokio::time::sleep(STEADY_PERIOD).await;
         let since = Instant::now();

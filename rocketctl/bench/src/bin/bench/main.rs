@@ -48,8 +48,8 @@ fn main() {
 enum Cli {
     /// Compare our broker with Apache 4.9.7 under the same load, and print the medians of the
     /// paired ratios. Needs JDK 17 and Maven.
-    Compare(compare::CompareArgs),
+    Compare(compare::BenchCompareArgs),
     /// Count the instructions, system calls and thread switches of a message, and fail if they are
     /// above their bars. Needs valgrind and strace.
-    Check(cost::CheckArgs),
+    Check(cost::BenchCostCheckArgs),
 }

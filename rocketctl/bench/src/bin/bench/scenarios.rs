@@ -10,14 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use admin::AdminClient;
 use anyhow::{Context, Result, ensure};
-use bench::load::{self, LoadReport, NUMBER, Workload, WorkloadKind};
+use bench::load::{self, BenchLoadReport, BenchWorkload, BenchWorkloadKind, NUMBER};
 use bench::process;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig, UserInfo};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::{Value, json};
 
-use super::compare::{BenchContext, ComparedMetric, ResultRow, median, shape};
-use super::servers::{self, BenchCluster, BrokerImplementation, DeploymentMode};
+use super::compare::{BenchContext, BenchResultRow, ComparedBenchMetric, median, shape};
+use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
 
 pub(super) const ASYNC: &str = "flushDiskType=ASYNC_FLUSH\n";
 pub(super) const SYNC: &str = "flushDiskType=SYNC_FLUSH\n";
@@ -25,30 +25,38 @@ pub(super) const SYNC: &str = "flushDiskType=SYNC_FLUSH\n";
 const STARTS: usize = 5;
 pub(super) const MIB: f64 = 1048576.0;
 
-fn sends(servers: &BenchCluster, connections: usize, window: usize) -> Workload {
-    Workload {
+fn sends(servers: &BenchCluster, connections: usize, window: usize) -> BenchWorkload {
+    BenchWorkload {
         broker_pids: servers.broker_pids(),
-        ..Workload::sends(servers.broker, connections, window)
+        ..BenchWorkload::sends(servers.broker, connections, window)
     }
 }
 
 /// The row `send`. Each load gets new stores, so that they need less disk space.
-pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
     for text in &bench.args.loads {
         let (connections, window) = shape(text)?;
-        let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
-        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        let original = bench.start(
+            BrokerImplementation::Original,
+            BenchDeploymentMode::Alone,
+            ASYNC,
+        )?;
+        let ours = bench.start(
+            BrokerImplementation::Ours,
+            BenchDeploymentMode::Alone,
+            ASYNC,
+        )?;
         let p99 = (text == "64x1").then_some(4.0);
         lines.extend(bench.pairs(
             text,
             [&original, &ours],
             &|servers| sends(servers, connections, window),
             &[
-                ComparedMetric::tps(2.5),
-                ComparedMetric::cpu(3.0),
-                ComparedMetric::p50(),
-                ComparedMetric::p99(p99),
+                ComparedBenchMetric::tps(2.5),
+                ComparedBenchMetric::cpu(3.0),
+                ComparedBenchMetric::p50(),
+                ComparedBenchMetric::p99(p99),
             ],
         )?);
     }
@@ -57,66 +65,97 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
 
 /// The row `transactions`: sends half messages and commits each of them, and waits for both
 /// responses.
-pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     bench.pairs(
         "transactions 64x1",
         [&original, &ours],
-        &|servers| Workload {
-            kind: WorkloadKind::Transactions { body_size: 1024 },
+        &|servers| BenchWorkload {
+            kind: BenchWorkloadKind::Transactions { body_size: 1024 },
             ..sends(servers, 64, 1)
         },
-        &[ComparedMetric::cpu(4.0), ComparedMetric::tps(1.0)],
+        &[ComparedBenchMetric::cpu(4.0), ComparedBenchMetric::tps(1.0)],
     )
 }
 
-pub(super) fn open(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+pub(super) fn open(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     bench.pairs(
         "open loop 5,000/s",
         [&original, &ours],
-        &|servers| Workload {
+        &|servers| BenchWorkload {
             rate: Some(5_000.0),
             ..sends(servers, 4, 64)
         },
-        &[ComparedMetric::p50(), ComparedMetric::p99(Some(3.0))],
+        &[
+            ComparedBenchMetric::p50(),
+            ComparedBenchMetric::p99(Some(3.0)),
+        ],
     )
 }
 
-pub(super) fn sync_flush(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, SYNC)?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, SYNC)?;
+pub(super) fn sync_flush(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        SYNC,
+    )?;
+    let ours = bench.start(BrokerImplementation::Ours, BenchDeploymentMode::Alone, SYNC)?;
     let mut lines = Vec::new();
     for connections in [1, 16, 64] {
         lines.extend(bench.pairs(
             &format!("SYNC_FLUSH {connections}x1"),
             [&original, &ours],
             &|servers| sends(servers, connections, 1),
-            &[ComparedMetric::tps(2.5)],
+            &[ComparedBenchMetric::tps(2.5)],
         )?);
     }
     Ok(lines)
 }
 
-pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     /// These messages fit into our tail ring and into upstream's page cache: more than 20 MiB of
     /// the log.
     const MESSAGES: u64 = 16_000;
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     for servers in [&original, &ours] {
         send_messages(&sends(servers, 4, 4), MESSAGES)?;
     }
     bench.pairs(
         "pull of 32, 4x1",
         [&original, &ours],
-        &|servers| Workload {
-            kind: WorkloadKind::Pull { count: 32 },
+        &|servers| BenchWorkload {
+            kind: BenchWorkloadKind::Pull { count: 32 },
             ..sends(servers, 4, 1)
         },
-        &[ComparedMetric::cpu(2.5), ComparedMetric::tps(1.0)],
+        &[ComparedBenchMetric::cpu(2.5), ComparedBenchMetric::tps(1.0)],
     )
 }
 
@@ -125,9 +164,9 @@ pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
 pub(super) const THREE_TERMS: &str = "color = 'red' AND size > 3 AND number = 7";
 
 /// One in a thousand of these messages matches [`THREE_TERMS`].
-pub(super) fn filtered(load: Workload) -> Workload {
-    Workload {
-        kind: WorkloadKind::Send { body_size: 100 },
+pub(super) fn filtered(load: BenchWorkload) -> BenchWorkload {
+    BenchWorkload {
+        kind: BenchWorkloadKind::Send { body_size: 100 },
         topic: "Filtered".into(),
         properties: format!("color\u{1}red\u{2}size\u{1}5\u{2}number\u{1}{NUMBER}\u{2}"),
         ..load
@@ -135,9 +174,9 @@ pub(super) fn filtered(load: Workload) -> Workload {
 }
 
 /// A consumer that gets the matching messages.
-pub(super) fn filtering(load: Workload) -> Workload {
-    Workload {
-        kind: WorkloadKind::Pull { count: 32 },
+pub(super) fn filtering(load: BenchWorkload) -> BenchWorkload {
+    BenchWorkload {
+        kind: BenchWorkloadKind::Pull { count: 32 },
         filter: Some(THREE_TERMS.into()),
         properties: String::new(),
         ..filtered(load)
@@ -145,39 +184,51 @@ pub(super) fn filtering(load: Workload) -> Workload {
 }
 
 /// The row `filter`: one consumer reads the messages that match an SQL92 expression.
-pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const MESSAGES: u64 = 1_000_000;
     let conf = format!("{ASYNC}enablePropertyFilter=true\n");
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, &conf)?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        &conf,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        &conf,
+    )?;
     for servers in [&original, &ours] {
         let load = filtered(sends(servers, 4, 64));
-        send_messages(&Workload { queues: 1, ..load }, MESSAGES)?;
+        send_messages(&BenchWorkload { queues: 1, ..load }, MESSAGES)?;
     }
     bench.pairs(
         "messages that a filter with three terms looks at, 1 in 1,000 matches, one consumer",
         [&original, &ours],
         &|servers| filtering(sends(servers, 1, 1)),
-        &[ComparedMetric::tps(5.0), ComparedMetric::cpu(5.0)],
+        &[ComparedBenchMetric::tps(5.0), ComparedBenchMetric::cpu(5.0)],
     )
 }
 
 /// The row `timers`: many delayed messages that wait, and many that are due at once.
-pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const PENDING: u64 = 1_000_000;
     const AT_ONCE: u64 = 100_000;
     const IDLE: Duration = Duration::from_secs(10);
     let mut lines = Vec::new();
     {
-        let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
-        let load = Workload {
-            kind: WorkloadKind::Send { body_size: 100 },
+        let mut ours = bench.start(
+            BrokerImplementation::Ours,
+            BenchDeploymentMode::Alone,
+            ASYNC,
+        )?;
+        let load = BenchWorkload {
+            kind: BenchWorkloadKind::Send { body_size: 100 },
             ..sends(&ours, 16, 32)
         };
         // The memory of plain messages is used in both cases.
         send_messages(&load, PENDING)?;
         let (before, _) = process::memory(ours.broker_pid())?;
-        let delayed = Workload {
+        let delayed = BenchWorkload {
             properties: "TIMER_DELAY_SEC\u{1}3600\u{2}".into(),
             ..load
         };
@@ -191,21 +242,25 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         let again = ours.restart()?.as_secs_f64();
         let what = format!("{PENDING} delayed messages that are due in an hour:");
         lines.extend([
-            ResultRow::at_most(format!("{what} share of a core"), share, "%", 1.0),
-            ResultRow::at_most(
+            BenchResultRow::at_most(format!("{what} share of a core"), share, "%", 1.0),
+            BenchResultRow::at_most(
                 format!("{what} additional RSS"),
                 after.saturating_sub(before) as f64 / MIB,
                 "MiB",
                 64.0,
             ),
-            ResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 1.0),
+            BenchResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 1.0),
         ]);
     }
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     // Long enough for a slow machine to accept all of them.
     let due = SystemTime::now() + Duration::from_secs(20);
     let due_ms = due.duration_since(SystemTime::UNIX_EPOCH)?.as_millis();
-    let load = Workload {
+    let load = BenchWorkload {
         topic: "Due".into(),
         properties: format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}"),
         ..sends(&ours, 16, 32)
@@ -214,7 +269,7 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let rest = due.duration_since(SystemTime::now());
     std::thread::sleep(rest.context("the messages were due before all were sent")?);
     let late = readable(&ours, "Due", AT_ONCE)?;
-    lines.push(ResultRow::at_most(
+    lines.push(BenchResultRow::at_most(
         format!("{AT_ONCE} delayed messages of 1 KiB, due at the same time: all readable after"),
         late.as_secs_f64(),
         "s",
@@ -254,15 +309,15 @@ const POPPED: &str = "Popped";
 const LONG_QUEUE_WAIT_CONF: &str = "flushDiskType=ASYNC_FLUSH\nwaitTimeMillsInSendQueue=10000\n";
 
 /// The row `grpc`.
-pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let original = bench.start(
         BrokerImplementation::Original,
-        DeploymentMode::Grpc,
+        BenchDeploymentMode::Grpc,
         LONG_QUEUE_WAIT_CONF,
     )?;
     let ours = bench.start(
         BrokerImplementation::Ours,
-        DeploymentMode::Grpc,
+        BenchDeploymentMode::Grpc,
         LONG_QUEUE_WAIT_CONF,
     )?;
     make_topic(&original, POPPED, 4)?;
@@ -272,15 +327,15 @@ pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         lines.extend(bench.pairs(
             &format!("gRPC send {connections}x1"),
             [&original, &ours],
-            &|servers| Workload {
+            &|servers| BenchWorkload {
                 grpc: Some(servers.grpc()),
                 topic: POPPED.into(),
                 ..sends(servers, connections, 1)
             },
             &[
-                ComparedMetric::cpu(4.0),
-                ComparedMetric::tps(1.0),
-                ComparedMetric::p99(None),
+                ComparedBenchMetric::cpu(4.0),
+                ComparedBenchMetric::tps(1.0),
+                ComparedBenchMetric::p99(None),
             ],
         )?);
     }
@@ -289,21 +344,21 @@ pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         "gRPC receive and acknowledgement of 32, 4x1",
         [&original, &ours],
         &|servers| Some(servers.grpc()),
-        &[ComparedMetric::cpu(4.0), ComparedMetric::tps(1.0)],
+        &[ComparedBenchMetric::cpu(4.0), ComparedBenchMetric::tps(1.0)],
     )?);
     Ok(lines)
 }
 
 /// The row `pop`: each message is acknowledged by a request of its own.
-pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let original = bench.start(
         BrokerImplementation::Original,
-        DeploymentMode::Grpc,
+        BenchDeploymentMode::Grpc,
         LONG_QUEUE_WAIT_CONF,
     )?;
     let ours = bench.start(
         BrokerImplementation::Ours,
-        DeploymentMode::Grpc,
+        BenchDeploymentMode::Grpc,
         LONG_QUEUE_WAIT_CONF,
     )?;
     make_topic(&original, POPPED, 4)?;
@@ -313,7 +368,7 @@ pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         "pop of 32 through remoting, 32 acknowledgements, 4x1",
         [&original, &ours],
         &|_| None,
-        &[ComparedMetric::cpu(3.0), ComparedMetric::tps(1.0)],
+        &[ComparedBenchMetric::cpu(3.0), ComparedBenchMetric::tps(1.0)],
     )
 }
 
@@ -324,10 +379,10 @@ fn popping(
     label: &str,
     sides: [&BenchCluster; 2],
     grpc: &dyn Fn(&BenchCluster) -> Option<SocketAddr>,
-    measures: &[ComparedMetric],
-) -> Result<Vec<ResultRow>> {
+    measures: &[ComparedBenchMetric],
+) -> Result<Vec<BenchResultRow>> {
     for servers in sides {
-        let load = Workload {
+        let load = BenchWorkload {
             topic: POPPED.into(),
             ..sends(servers, 4, 64)
         };
@@ -352,8 +407,8 @@ fn popping(
                 Ok(())
             })
         },
-        &|servers| Workload {
-            kind: WorkloadKind::Pop {
+        &|servers| BenchWorkload {
+            kind: BenchWorkloadKind::Pop {
                 count: 32,
                 acknowledge: true,
             },
@@ -367,21 +422,21 @@ fn popping(
 }
 
 /// The row `leases`.
-pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const POPS: u64 = 1_000_000;
-    let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Grpc, ASYNC)?;
+    let mut ours = bench.start(BrokerImplementation::Ours, BenchDeploymentMode::Grpc, ASYNC)?;
     let (idle, _) = process::memory(ours.broker_pid())?;
     make_topic(&ours, POPPED, 4)?;
-    let load = Workload {
-        kind: WorkloadKind::Send { body_size: 100 },
+    let load = BenchWorkload {
+        kind: BenchWorkloadKind::Send { body_size: 100 },
         topic: POPPED.into(),
         ..sends(&ours, 16, 32)
     };
     send_messages(&load, POPS + POPS / 10)?;
     // The memory of plain messages is used in both cases.
     let (before, _) = process::memory(ours.broker_pid())?;
-    let load = Workload {
-        kind: WorkloadKind::Pop {
+    let load = BenchWorkload {
+        kind: BenchWorkloadKind::Pop {
             count: 32,
             acknowledge: false,
         },
@@ -395,30 +450,38 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let again = ours.restart()?.as_secs_f64();
     let what = format!("{POPS} messages on lease, popped by 32:");
     Ok(vec![
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             "RSS right after the start, with a port for gRPC",
             idle as f64 / MIB,
             "MiB",
             25.0,
         ),
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             format!("{what} additional RSS"),
             after.saturating_sub(before) as f64 / MIB,
             "MiB",
             200.0,
         ),
-        ResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 2.0),
+        BenchResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 2.0),
     ])
 }
 
-pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     let (original_idle, _) = process::memory(original.broker_pid())?;
     let (idle, _) = process::memory(ours.broker_pid())?;
     for servers in [&original, &ours] {
         for window in [1, 8] {
-            load::run(&Workload {
+            load::run(&BenchWorkload {
                 duration: Duration::from_secs(3),
                 ..sends(servers, 100, window)
             })?;
@@ -428,7 +491,7 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let (_, loaded) = process::memory(ours.broker_pid())?;
     let line = |what: &str, original: u64, ours: u64, bar| {
         let (original, ours) = (original as f64 / MIB, ours as f64 / MIB);
-        ResultRow::at_most(what, ours, "MiB", bar).upstream(original, "MiB", original / ours)
+        BenchResultRow::at_most(what, ours, "MiB", bar).upstream(original, "MiB", original / ours)
     };
     Ok(vec![
         line("RSS right after the start", original_idle, idle, 25.0),
@@ -442,7 +505,7 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
 }
 
 /// The row `signed`. Both brokers check every signature.
-pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let user = Credentials {
         access_key: "producer".to_owned(),
         secret_key: "a-long-secret".to_owned(),
@@ -457,9 +520,17 @@ pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     fs::create_dir_all(&directory)?;
     fs::write(directory.join("plain_acl.yml"), accounts)?;
     let conf = format!("{ASYNC}aclEnable=true\n");
-    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, &conf)?;
+    let original = bench.start(
+        BrokerImplementation::Original,
+        BenchDeploymentMode::Alone,
+        &conf,
+    )?;
     let conf = format!("{conf}aclConfigPath={}\n", directory.display());
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        &conf,
+    )?;
     for servers in [&original, &ours] {
         let unsigned = load::accepts_sends(servers.broker);
         ensure!(!unsigned, "a broker takes sends that nobody has signed");
@@ -467,20 +538,24 @@ pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     bench.pairs(
         "signed sends 64x1",
         [&original, &ours],
-        &|servers| Workload {
+        &|servers| BenchWorkload {
             signed_by: Some(user.clone()),
             ..sends(servers, 64, 1)
         },
-        &[ComparedMetric::cpu(3.0), ComparedMetric::tps(1.0)],
+        &[ComparedBenchMetric::cpu(3.0), ComparedBenchMetric::tps(1.0)],
     )
 }
 
 /// The row `tls`. Both brokers have certificates of the same kind.
-pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
     for (connections, window) in [(64, 1), (16, 32)] {
-        let original = bench.start(BrokerImplementation::Original, DeploymentMode::Tls, ASYNC)?;
-        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Tls, ASYNC)?;
+        let original = bench.start(
+            BrokerImplementation::Original,
+            BenchDeploymentMode::Tls,
+            ASYNC,
+        )?;
+        let ours = bench.start(BrokerImplementation::Ours, BenchDeploymentMode::Tls, ASYNC)?;
         ensure!(
             original.log()?.contains("Using OpenSSL provider"),
             "upstream uses Java's own TLS, which is slower"
@@ -488,22 +563,26 @@ pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         lines.extend(bench.pairs(
             &format!("sends with TLS 1.3 {connections}x{window}"),
             [&original, &ours],
-            &|servers| Workload {
+            &|servers| BenchWorkload {
                 tls: true,
                 ..sends(servers, connections, window)
             },
-            &[ComparedMetric::cpu(3.0), ComparedMetric::tps(1.0)],
+            &[ComparedBenchMetric::cpu(3.0), ComparedBenchMetric::tps(1.0)],
         )?);
     }
     Ok(lines)
 }
 
 /// The row `access`. A user may send to ten topics.
-pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const USERS: usize = 10_000;
     const TOPICS: usize = 10;
     const SECRET: &str = "a-secret";
-    let idle = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let idle = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     let (without, _) = process::memory(idle.broker_pid())?;
     drop(idle);
     let more = |servers: &BenchCluster| -> Result<f64> {
@@ -521,15 +600,15 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         let started = median(starts.into_iter());
         let what = |text: &str| format!("{USERS} {kind} with {TOPICS} permissions each: {text}");
         lines.extend([
-            ResultRow::at_most(
+            BenchResultRow::at_most(
                 what(&format!("start until registered, median of {STARTS}")),
                 started,
                 "s",
                 1.0,
             ),
-            ResultRow::at_most(what("additional RSS"), additional, "MiB", 100.0),
-            ResultRow::at_most(what("CPU time of a change"), cpu, "s", 1.0),
-            ResultRow::reported(what("until the change counts"), changed, "s"),
+            BenchResultRow::at_most(what("additional RSS"), additional, "MiB", 100.0),
+            BenchResultRow::at_most(what("CPU time of a change"), cpu, "s", 1.0),
+            BenchResultRow::reported(what("until the change counts"), changed, "s"),
         ]);
         Ok(())
     };
@@ -552,7 +631,11 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         "{ASYNC}aclEnable=true\naclConfigPath={}\n",
         directory.display()
     );
-    let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    let mut ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        &conf,
+    )?;
     let change = || Ok(accounts(USERS + 1)?);
     let (changed, cpu) = measure_acl_reload(&ours, &format!("client-{USERS}"), SECRET, change)?;
     add("accounts of plain_acl.yml", &mut ours, changed, cpu)?;
@@ -574,7 +657,11 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let conf = format!(
         "{ASYNC}authenticationEnabled=true\nauthorizationEnabled=true\ninitAuthenticationUser={{\"username\":\"admin\",\"password\":\"{SECRET}\"}}\n"
     );
-    let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    let mut ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        &conf,
+    )?;
     let new = UserInfo {
         username: "new".to_owned(),
         password: Some(SECRET.to_owned()),
@@ -613,30 +700,38 @@ fn measure_acl_reload(
     Ok((began.elapsed().as_secs_f64(), cpu))
 }
 
-pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let (mut cold, mut up) = (Vec::new(), Vec::new());
     for n in 0..STARTS {
         cold.push(
             bench
-                .start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?
+                .start(
+                    BrokerImplementation::Ours,
+                    BenchDeploymentMode::Alone,
+                    ASYNC,
+                )?
                 .started_in,
         );
         up.push(servers::time_up(&bench.dir.join(format!("up-{n}")))?);
     }
     let original = bench
-        .start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?
+        .start(
+            BrokerImplementation::Original,
+            BenchDeploymentMode::Alone,
+            ASYNC,
+        )?
         .started_in;
     let ms = |took: &Duration| took.as_secs_f64() * 1e3;
     let cold = median(cold.iter().map(ms));
     Ok(vec![
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             format!("cold start, empty store (ours: to registered, median of {STARTS}; upstream: to open port, once)"),
             cold,
             "ms",
             50.0,
         )
         .upstream(ms(&original), "ms", ms(&original) / cold),
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             format!("`rocketctl up -d -f examples/single-master.yaml` until ready, median of {STARTS}"),
             median(up.iter().map(ms)),
             "ms",
@@ -645,16 +740,20 @@ pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     ])
 }
 
-pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
     for (queues, messages, bar) in [(4, 1_000_000, 1.0), (10_000, 1_000_000, 2.0)] {
-        let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        let mut ours = bench.start(
+            BrokerImplementation::Ours,
+            BenchDeploymentMode::Alone,
+            ASYNC,
+        )?;
         make_topic(&ours, "Restarted", queues)?;
-        let load = Workload {
+        let load = BenchWorkload {
             topic: "Restarted".into(),
             queues,
             around: true,
-            ..Workload::sends(ours.broker, 16, 32)
+            ..BenchWorkload::sends(ours.broker, 16, 32)
         };
         send_messages(&load, messages)?;
         let mut times = Vec::new();
@@ -664,7 +763,7 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
             ours.kill()?;
             times.push(ours.restart()?.as_secs_f64());
         }
-        lines.push(ResultRow::at_most(
+        lines.push(BenchResultRow::at_most(
             format!(
                 "kill -9 to registered again, {messages} x 1 KiB in {queues} queues, median of 3"
             ),
@@ -676,13 +775,17 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     Ok(lines)
 }
 
-pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const MANY: u32 = 10_000;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     make_topic(&ours, "Few", 4)?;
     make_topic(&ours, "Many", MANY)?;
     let run = |topic: &str, queues, seconds: f64| {
-        load::run(&Workload {
+        load::run(&BenchWorkload {
             topic: topic.into(),
             queues,
             around: true,
@@ -695,7 +798,7 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let (mut growth, mut few, mut many) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..bench.args.pairs {
         let seconds = bench.args.duration.min(3.0);
-        let cpu = |r: LoadReport| r.broker_cpu_us_per_message.context("no CPU time");
+        let cpu = |r: BenchLoadReport| r.broker_cpu_us_per_message.context("no CPU time");
         let a = cpu(run("Few", 4, seconds)?)?;
         let b = cpu(run("Many", MANY, seconds)?)?;
         eprintln!("queues: {a:.2} and {b:.2} µs");
@@ -704,17 +807,17 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         growth.push(b / a);
     }
     Ok(vec![
-        ResultRow::reported(
+        BenchResultRow::reported(
             "CPU per message, 4 queues in turn, 16x8",
             median(few.into_iter()),
             "µs",
         ),
-        ResultRow::reported(
+        BenchResultRow::reported(
             "CPU per message, 10,000 queues in turn",
             median(many.into_iter()),
             "µs",
         ),
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             "growth (median of pairs)",
             median(growth.into_iter()),
             "×",
@@ -723,12 +826,16 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     ])
 }
 
-pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let messages = bench.args.backlog;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Alone,
+        ASYNC,
+    )?;
     send_messages(
-        &Workload {
-            kind: WorkloadKind::Send { body_size: 100 },
+        &BenchWorkload {
+            kind: BenchWorkloadKind::Send { body_size: 100 },
             topic: "Backlog".into(),
             ..sends(&ours, 4, 128)
         },
@@ -736,7 +843,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     )?;
     let seconds = bench.args.duration;
     let hot = || {
-        load::run(&Workload {
+        load::run(&BenchWorkload {
             warmup: Duration::from_millis(300),
             duration: Duration::from_secs_f64(seconds),
             ..sends(&ours, 16, 1)
@@ -749,8 +856,8 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         drop_page_cache(&ours.store().join("commitlog"))?;
         // The consumer reads the whole backlog again and again, with one connection and one call at
         // a time.
-        let reader = Workload {
-            kind: WorkloadKind::Pull { count: 32 },
+        let reader = BenchWorkload {
+            kind: BenchWorkloadKind::Pull { count: 32 },
             topic: "Backlog".into(),
             duration: Duration::from_secs_f64(seconds + 0.6),
             broker_pids: Vec::new(),
@@ -770,7 +877,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     }
     let loss = 100.0 * (1.0 - median(kept.into_iter()));
     Ok(vec![
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             format!(
                 "loss of hot sends (16x1) while one consumer reads {messages} messages from offset 0"
             ),
@@ -778,14 +885,14 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
             "%",
             20.0,
         ),
-        ResultRow::reported("read meanwhile", median(read.into_iter()), "/s"),
+        BenchResultRow::reported("read meanwhile", median(read.into_iter()), "/s"),
     ])
 }
 
 /// The additional time of every fdatasync.
 const STALL: Duration = Duration::from_millis(200);
 
-pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let wrap = [
         "strace".to_owned(),
         "-D".to_owned(),
@@ -800,7 +907,7 @@ pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         format!("inject=fdatasync:delay_exit={}", STALL.as_micros()),
     ];
     let ours = bench.start_under(&wrap, ASYNC)?;
-    let rate = load::run(&Workload {
+    let rate = load::run(&BenchWorkload {
         warmup: Duration::from_secs(1),
         duration: Duration::from_secs_f64(bench.args.duration),
         rate: Some(5_000.0),
@@ -808,47 +915,51 @@ pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     })?;
     ensure!(rate.failures == 0, "refused: {:?}", rate.first_failure);
     Ok(vec![
-        ResultRow::at_most(
+        BenchResultRow::at_most(
             "p99 of 5,000 sends a second, ASYNC_FLUSH, each fdatasync 200 ms late",
             rate.p99_ms,
             "ms",
             5.0,
         ),
-        ResultRow::reported("slowest of them", rate.max_ms, "ms"),
+        BenchResultRow::reported("slowest of them", rate.max_ms, "ms"),
     ])
 }
 
-pub(super) fn throttled(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn throttled(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let dir = bench
         .args
         .throttled_dir
         .as_ref()
         .context("--throttled-dir names no directory on a slow device")?;
     let ours = bench.start_in(&dir.join("ours"), ASYNC)?;
-    let report = load::run(&Workload {
+    let report = load::run(&BenchWorkload {
         warmup: Duration::from_secs(1),
         duration: Duration::from_secs_f64(bench.args.duration * 2.0),
         rate: Some(5_000.0),
         ..sends(&ours, 16, 16)
     })?;
     Ok(vec![
-        ResultRow::reported(
+        BenchResultRow::reported(
             "p99 of 5,000 sends a second on a slow device",
             report.p99_ms,
             "ms",
         ),
-        ResultRow::reported("slowest of them", report.max_ms, "ms"),
-        ResultRow::reported("answered", report.messages_per_second, "/s"),
-        ResultRow::reported("refused", report.failures as f64, "sends"),
+        BenchResultRow::reported("slowest of them", report.max_ms, "ms"),
+        BenchResultRow::reported("answered", report.messages_per_second, "/s"),
+        BenchResultRow::reported("refused", report.failures as f64, "sends"),
     ])
 }
 
-pub(super) fn first_second(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn first_second(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut ratios = Vec::new();
     for _ in 0..3 {
-        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        let ours = bench.start(
+            BrokerImplementation::Ours,
+            BenchDeploymentMode::Alone,
+            ASYNC,
+        )?;
         let run = |seconds: f64| {
-            load::run(&Workload {
+            load::run(&BenchWorkload {
                 duration: Duration::from_secs_f64(seconds),
                 ..sends(&ours, 16, 1)
             })
@@ -859,10 +970,10 @@ pub(super) fn first_second(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         ratios.push(first / after);
     }
     let ratio = median(ratios.into_iter());
-    Ok(vec![ResultRow {
+    Ok(vec![BenchResultRow {
         bar: "≥ 0.9×".into(),
         met: Some(ratio >= 0.9),
-        ..ResultRow::reported(
+        ..BenchResultRow::reported(
             format!(
                 "TPS of the first second after a start against the {:.0} s after it, 16x1, median of 3",
                 bench.args.minute / 3.0
@@ -873,17 +984,17 @@ pub(super) fn first_second(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     }])
 }
 
-pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
     {
         let original = bench.start(
             BrokerImplementation::Original,
-            DeploymentMode::Slave { sync: true },
+            BenchDeploymentMode::Slave { sync: true },
             ASYNC,
         )?;
         let ours = bench.start(
             BrokerImplementation::Ours,
-            DeploymentMode::Slave { sync: true },
+            BenchDeploymentMode::Slave { sync: true },
             ASYNC,
         )?;
         for (connections, window) in [(16, 1), (64, 1)] {
@@ -892,21 +1003,21 @@ pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
                 [&original, &ours],
                 &|servers| sends(servers, connections, window),
                 &[
-                    ComparedMetric::tps(2.0),
-                    ComparedMetric::cpu(2.0),
-                    ComparedMetric::p99(None),
+                    ComparedBenchMetric::tps(2.0),
+                    ComparedBenchMetric::cpu(2.0),
+                    ComparedBenchMetric::p99(None),
                 ],
             )?);
         }
     }
     let baseline = bench.start(
         BrokerImplementation::Baseline,
-        DeploymentMode::Slave { sync: false },
+        BenchDeploymentMode::Slave { sync: false },
         ASYNC,
     )?;
     let ours = bench.start(
         BrokerImplementation::Ours,
-        DeploymentMode::Slave { sync: true },
+        BenchDeploymentMode::Slave { sync: true },
         ASYNC,
     )?;
     for (connections, window) in [(64, 1), (16, 32)] {
@@ -914,56 +1025,67 @@ pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
             &format!("ours SYNC_MASTER against ours ASYNC_MASTER {connections}x{window}"),
             [&baseline, &ours],
             &|servers| sends(servers, connections, window),
-            &[ComparedMetric::tps(0.85), ComparedMetric::cpu(0.8)],
+            &[
+                ComparedBenchMetric::tps(0.85),
+                ComparedBenchMetric::cpu(0.8),
+            ],
         )?);
     }
     Ok(lines)
 }
 
-pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
     {
         let original = bench.start(
             BrokerImplementation::Original,
-            DeploymentMode::Dledger,
+            BenchDeploymentMode::Dledger,
             ASYNC,
         )?;
-        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, ASYNC)?;
+        let ours = bench.start(
+            BrokerImplementation::Ours,
+            BenchDeploymentMode::Dledger,
+            ASYNC,
+        )?;
         for (connections, window) in [(4, 1), (16, 1), (64, 1), (16, 32)] {
             lines.extend(bench.pairs(
                 &format!("dledger group of 3, {connections}x{window}"),
                 [&original, &ours],
                 &|servers| sends(servers, connections, window),
                 &[
-                    ComparedMetric::tps(5.0),
-                    ComparedMetric::cpu(2.0),
-                    ComparedMetric::p99(None),
+                    ComparedBenchMetric::tps(5.0),
+                    ComparedBenchMetric::cpu(2.0),
+                    ComparedBenchMetric::p99(None),
                 ],
             )?);
         }
     }
     let original = bench.start(
         BrokerImplementation::Original,
-        DeploymentMode::Dledger,
+        BenchDeploymentMode::Dledger,
         ASYNC,
     )?;
-    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, SYNC)?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        BenchDeploymentMode::Dledger,
+        SYNC,
+    )?;
     lines.extend(bench.pairs(
         "dledger group of 3, ours with SYNC_FLUSH on all, upstream without, 64x1",
         [&original, &ours],
         &|servers| sends(servers, 64, 1),
-        &[ComparedMetric::tps(3.0)],
+        &[ComparedBenchMetric::tps(3.0)],
     )?);
     Ok(lines)
 }
 
 /// Sends at least this many messages, as fast as possible, or pops them.
-pub(super) fn send_messages(load: &Workload, messages: u64) -> Result<()> {
+pub(super) fn send_messages(load: &BenchWorkload, messages: u64) -> Result<()> {
     const LONGEST: Duration = Duration::from_secs(3_600);
     let (mut sent, began) = (0, Instant::now());
     let mut seconds = 0.1;
     while sent < messages {
-        let report = load::run(&Workload {
+        let report = load::run(&BenchWorkload {
             warmup: Duration::ZERO,
             duration: Duration::from_secs_f64(seconds),
             ..load.clone()

@@ -61,7 +61,7 @@ impl BrokerImplementation {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DeploymentMode {
+pub(super) enum BenchDeploymentMode {
     Alone,
     /// One broker with a port for gRPC. Upstream is version 5.3.3, whose proxy runs in the same
     /// process.
@@ -79,7 +79,7 @@ pub(super) enum DeploymentMode {
     Dledger,
 }
 
-impl DeploymentMode {
+impl BenchDeploymentMode {
     fn brokers(self) -> usize {
         match self {
             Self::Alone | Self::Grpc | Self::Tls => 1,
@@ -164,7 +164,7 @@ impl BenchCluster {
         Ok(())
     }
 
-    /// Where the broker serves gRPC in [`DeploymentMode::Grpc`].
+    /// Where the broker serves gRPC in [`BenchDeploymentMode::Grpc`].
     pub(super) fn grpc(&self) -> SocketAddr {
         SocketAddr::new(self.broker.ip(), self.broker.port() + GRPC_PORT)
     }
@@ -286,7 +286,7 @@ fn spawn(command: &mut Command, log: &Path) -> Result<Child> {
 
 fn broker_conf(
     side: BrokerImplementation,
-    mode: DeploymentMode,
+    mode: BenchDeploymentMode,
     n: usize,
     home: &Path,
     extra: &str,
@@ -296,7 +296,7 @@ fn broker_conf(
     let port_of = |n: usize| first + PORT_STEP * n as u16;
     let port = port_of(n);
     let name = match mode {
-        DeploymentMode::Masters(_) => format!("bench-{n}"),
+        BenchDeploymentMode::Masters(_) => format!("bench-{n}"),
         _ => "bench".to_owned(),
     };
     let mut conf = format!(
@@ -306,20 +306,20 @@ fn broker_conf(
     );
     if side != BrokerImplementation::Original {
         conf += &format!("httpPort={}\n", port + HTTP_PORT);
-        if mode == DeploymentMode::Grpc {
+        if mode == BenchDeploymentMode::Grpc {
             conf += &format!("grpcServerPort={}\n", port + GRPC_PORT);
         }
     }
     let (id, role) = match (mode, n) {
-        (DeploymentMode::Slave { .. }, 1) => (1, "SLAVE"),
-        (DeploymentMode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
+        (BenchDeploymentMode::Slave { .. }, 1) => (1, "SLAVE"),
+        (BenchDeploymentMode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
         _ => (0, "ASYNC_MASTER"),
     };
     conf += &format!("brokerId={id}\nbrokerRole={role}\n");
-    if mode == DeploymentMode::Tls && side != BrokerImplementation::Original {
+    if mode == BenchDeploymentMode::Tls && side != BrokerImplementation::Original {
         conf += &format!("tlsConfigFile={}\n", tls.display());
     }
-    if mode == DeploymentMode::Dledger {
+    if mode == BenchDeploymentMode::Dledger {
         let peers: Vec<String> = (0..MEMBERS)
             .map(|n| format!("n{n}-127.0.0.1:{}", port_of(n) + GROUP_PORT))
             .collect();
@@ -361,7 +361,7 @@ fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
 /// command line.
 pub(super) fn start(
     side: BrokerImplementation,
-    mode: DeploymentMode,
+    mode: BenchDeploymentMode,
     dir: &Path,
     cache: &Path,
     extra: &str,
@@ -372,14 +372,14 @@ pub(super) fn start(
 pub(super) fn start_under(
     wrap: &[String],
     side: BrokerImplementation,
-    mode: DeploymentMode,
+    mode: BenchDeploymentMode,
     dir: &Path,
     cache: &Path,
     extra: &str,
 ) -> Result<BenchCluster> {
     let (first, name_server_port) = side.ports();
     let jars = match side {
-        BrokerImplementation::Original if mode == DeploymentMode::Grpc => {
+        BrokerImplementation::Original if mode == BenchDeploymentMode::Grpc => {
             upstream_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
         }
         BrokerImplementation::Original => upstream_jars(&cache.join("original-4.9.7"), POM)?,
@@ -432,16 +432,16 @@ pub(super) fn start_under(
         let port = first + PORT_STEP * n as u16;
         let heap = if mode.brokers() == 1 { "2g" } else { "1g" };
         let conf = home.join("conf");
-        if mode == DeploymentMode::Tls {
+        if mode == BenchDeploymentMode::Tls {
             write_certificate(&home)?;
         }
         let mut broker = match (side, mode) {
-            (BrokerImplementation::Original, DeploymentMode::Grpc) => {
+            (BrokerImplementation::Original, BenchDeploymentMode::Grpc) => {
                 proxy(&jars, &home, heap, port, name_server_port)?
             }
             _ => {
                 let mut broker = match (side, mode) {
-                    (BrokerImplementation::Original, DeploymentMode::Tls) => {
+                    (BrokerImplementation::Original, BenchDeploymentMode::Tls) => {
                         with_openssl(&jars, &home, heap)?
                     }
                     _ => command("mqbroker", heap, BROKER_CLASS, &home)?,
@@ -460,12 +460,12 @@ pub(super) fn start_under(
         }
         let began = Instant::now();
         let up = |log: &Path| match (side, mode) {
-            (BrokerImplementation::Original, DeploymentMode::Grpc) => {
+            (BrokerImplementation::Original, BenchDeploymentMode::Grpc) => {
                 listens(([127, 0, 0, 1], port).into())
                     && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
             }
             // A dledger member alone never registers as master, so only its port is checked.
-            (BrokerImplementation::Original, _) | (_, DeploymentMode::Dledger) => {
+            (BrokerImplementation::Original, _) | (_, BenchDeploymentMode::Dledger) => {
                 listens(([127, 0, 0, 1], port).into())
             }
             _ => registered(log, side, n),
@@ -473,7 +473,10 @@ pub(super) fn start_under(
         servers.brokers.push(start_broker(&mut broker, &home, &up)?);
         servers.started_in = began.elapsed();
     }
-    if matches!(mode, DeploymentMode::Slave { .. } | DeploymentMode::Dledger) {
+    if matches!(
+        mode,
+        BenchDeploymentMode::Slave { .. } | BenchDeploymentMode::Dledger
+    ) {
         servers.find_master(mode)?;
     }
     Ok(servers)
@@ -499,10 +502,10 @@ fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> 
 impl BenchCluster {
     /// Waits until one of the brokers accepts sends, answers all with success, and has its copies
     /// in sync.
-    fn find_master(&mut self, mode: DeploymentMode) -> Result<()> {
+    fn find_master(&mut self, mode: BenchDeploymentMode) -> Result<()> {
         let first = self.broker.port();
         let end = Instant::now() + START_TIMEOUT;
-        let candidates = if mode == DeploymentMode::Dledger {
+        let candidates = if mode == BenchDeploymentMode::Dledger {
             MEMBERS
         } else {
             1
@@ -528,11 +531,11 @@ impl BenchCluster {
 
     /// Whether the log of the `n`th broker contains anything. The files have their full length from
     /// the beginning, so their allocated blocks are checked.
-    fn has_records(&self, n: usize, mode: DeploymentMode) -> bool {
+    fn has_records(&self, n: usize, mode: BenchDeploymentMode) -> bool {
         let store = self.dir.join(format!("b{n}")).join("store");
         let log = match mode {
             // Upstream stores a dledger log in a directory with the name of its member.
-            DeploymentMode::Dledger => return true,
+            BenchDeploymentMode::Dledger => return true,
             _ => store.join("commitlog"),
         };
         fs::read_dir(log).is_ok_and(|files| {
