@@ -349,6 +349,35 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
     f.ok(&["down"]);
     up(3);
     gets_sends("broker-2");
+
+    // Older versions did not write this file, and their supervisors drain no group.
+    std::fs::remove_file(f.data().join("default/demo/groups.json")).unwrap();
+    let fewer = f.file("{mode: multi-master, nameServer: {replicas: 1}}");
+    let why = f.fails(1, &["up", "-f", fewer.to_str().unwrap()]);
+    assert!(why.contains("older rocketctl"), "{why}");
+    f.ok(&["down"]);
+    up(4);
+    gets_sends("broker-3");
+}
+
+#[test]
+fn brokers_that_refuse_the_supervisor_are_changed_by_restarts() {
+    let f = LocalClusterFixture::new();
+    let up = |groups: u32, config: &str| {
+        let spec = format!(
+            "{{mode: multi-master, nameServer: {{replicas: 1}}, broker: {{groups: {groups}, config: {{{config}}}}}}}"
+        );
+        f.up(&f.file(&spec), &[]);
+        pid(&f.pod("demo-broker-0-0"))
+    };
+    let first = up(1, "authenticationEnabled: true");
+    assert_ne!(
+        up(2, "authenticationEnabled: true, fileReservedTime: 7"),
+        first
+    );
+    up(2, "");
+    f.ok(&["send", "-t", "t", "-m", "a"]);
+    assert_eq!(f.bodies("t"), ["a"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! HTTP requests to the probes and sidecars of pods.
 
+use std::error::Error;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Empty, Limited};
@@ -16,10 +17,15 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 pub enum HttpError {
     #[error("does not answer")]
     Timeout,
-    #[error("does not answer: {0}")]
-    Transport(#[from] Box<dyn std::error::Error + Send + Sync>),
+    #[error("does not answer: {}", root_cause(.0.as_ref()))]
+    Transport(#[from] Box<dyn Error + Send + Sync>),
     #[error("refuses the request: {status}")]
     Status { status: StatusCode, body: String },
+}
+
+/// The client's own text is only "client error (Connect)".
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 /// Sends a GET request and returns the body of the response.

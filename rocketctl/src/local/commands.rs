@@ -133,12 +133,19 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
         return update(&directory, args, &text, &manifest, old.as_ref());
     };
     let groups = manifest.cluster.broker.groups;
-    if let Some(had) = old.map(|old| old.cluster.broker.groups)
+    let had = old.map(|old| old.cluster.broker.groups);
+    if let Some(had) = had
         && had > groups
     {
         bail!(
             "spec.broker.groups: {had} broker groups are there, and {groups} are asked for. A group goes when consumers have read its messages, so the cluster must run: start it with `groups: {had}`, and then apply this file again"
         );
+    }
+    // Older versions recorded no groups.
+    if let Some(had) = had
+        && directory.groups()?.is_none()
+    {
+        directory.write_groups(&vec![None; usize::try_from(had)?])?;
     }
     // The port is free, or nothing starts.
     let settings = console::ConsoleSettings {
@@ -223,6 +230,14 @@ fn update(
             args.file.display()
         )
     })?;
+    // Supervisors that record no groups would stop a group without draining it.
+    if old.is_some_and(|old| old.cluster.broker.groups > new.cluster.broker.groups)
+        && directory.groups()?.is_none()
+    {
+        bail!(
+            "{title} was started by an older rocketctl. To remove broker groups, first restart it with its old file: `rocketctl down`, then `rocketctl up`"
+        );
+    }
     let is_same = |old: &ClusterManifest| {
         old.value == new.value && old.topics == new.topics && old.secrets == new.secrets
     };

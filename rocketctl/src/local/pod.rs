@@ -72,7 +72,7 @@ pub(crate) async fn supervise(
                     p.revision = revision;
                     p.address = pod.address.to_string();
                 });
-                match monitor(&mut child, &pod, &mut desired, &status_store).await {
+                match monitor(&mut child, &pod, revision, &mut desired, &status_store).await {
                     Some(status) => describe(status, &pod.log),
                     None => {
                         status_store.update(&name, |p| p.phase = LocalPodPhase::Stopping);
@@ -166,6 +166,7 @@ fn start(pod: &LocalPod) -> Result<Child> {
 async fn monitor(
     child: &mut Child,
     pod: &LocalPod,
+    revision: u64,
     desired: &mut watch::Receiver<DesiredLocalPodState>,
     status_store: &LocalClusterStateStore,
 ) -> Option<ExitStatus> {
@@ -219,19 +220,19 @@ async fn monitor(
     };
     tokio::select! {
         status = child.wait() => Some(status.unwrap_or_default()),
-        () = wait_for_desired_change(pod, desired) => None,
+        () = wait_for_desired_change(revision, desired) => None,
         () = probing => None,
     }
 }
 
 /// Waits until this process is no longer wanted as it is.
 async fn wait_for_desired_change(
-    pod: &LocalPod,
+    running: u64,
     desired: &mut watch::Receiver<DesiredLocalPodState>,
 ) {
     while desired.changed().await.is_ok() {
         match &*desired.borrow_and_update() {
-            DesiredLocalPodState::Run { pod: wanted, .. } if wanted.needs_no_restart(pod) => {}
+            DesiredLocalPodState::Run { revision, .. } if *revision == running => {}
             _ => return,
         }
     }

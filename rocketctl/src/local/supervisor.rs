@@ -29,15 +29,22 @@ use crate::state::{
 struct LocalPodHandle {
     desired: watch::Sender<DesiredLocalPodState>,
     pod: Arc<LocalPod>,
+    /// Its settings at the last restart, without later changes of dynamic keys.
+    started_as: Arc<LocalPod>,
     /// See [`LocalPodState::revision`].
     revision: u64,
     task: JoinHandle<()>,
 }
 
 impl LocalPodHandle {
-    /// Gives the pod new settings. Its process restarts if they need that.
+    fn restart(&mut self, pod: &Arc<LocalPod>) {
+        self.revision += 1;
+        self.started_as = pod.clone();
+        self.update(pod);
+    }
+
+    /// Gives the pod the settings for its next start.
     fn update(&mut self, pod: &Arc<LocalPod>) {
-        self.revision += u64::from(!self.pod.needs_no_restart(pod));
         self.pod = pod.clone();
         self.desired.send_replace(DesiredLocalPodState::Run {
             pod: pod.clone(),
@@ -221,6 +228,7 @@ impl LocalClusterSupervisor {
             LocalPodHandle {
                 desired,
                 pod: pod.clone(),
+                started_as: pod.clone(),
                 revision,
                 task,
             },

@@ -7,8 +7,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Child;
 
 use k8s_openapi::api::core::v1::PodSpec;
+use operator_core::backups::BackupProgress;
 use operator_core::build::{BACKUP, RESTORE, build};
 use operator_core::validate::{OperatorDefaults, ValidatedClusterSpec, validate};
+use operator_executor::backup_agent::{
+    BackupAgentClient as _, HttpBackupAgentClient, NamedBackupParams,
+};
 use remoting::signature::SigningKey;
 use serde_json::json;
 
@@ -195,17 +199,32 @@ fn restore(f: &LocalClusterFixture, spec: &Value) -> Vec<String> {
 fn backup_and_restore_containers_work_with_users_and_tls() {
     let (f, spec) = (LocalClusterFixture::new(), secure_spec());
     store_message(&f, &spec, "saved");
-    let mut sidecar = back_up(&f, &broker_pod(&spec));
-    let path = "/backups/monday?id=1";
-    sidecar.expect(&format!("PUT {path}"), "", "401 Unauthorized");
-    let signature =
-        SigningKey::new(&secret_value(&f, "demo-rocketmq-internal", "password")).sign(path);
-    sidecar.expect(
-        &format!("PUT {path}"),
-        &format!("Authorization: {signature}\r\n"),
-        "200 OK",
-    );
+    let sidecar = back_up(&f, &broker_pod(&spec));
+    let agent = sidecar.address.to_string();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let request_backup = |secret: Option<&str>| {
+        let request = NamedBackupParams {
+            name: "monday".to_owned(),
+            id: "1".to_owned(),
+            keep_seconds: Some(3600),
+            secret: secret.map(SigningKey::new),
+        };
+        runtime.block_on(HttpBackupAgentClient.request_backup(&agent, &request))
+    };
+    for secret in [None, Some("wrong")] {
+        assert_eq!(
+            request_backup(secret).unwrap_err().to_string(),
+            "its sidecar refuses the request: 401 Unauthorized"
+        );
+    }
+    let secret = secret_value(&f, "demo-rocketmq-internal", "password");
+    eventually_blocking("the named backup", || {
+        let progress = request_backup(Some(&secret)).unwrap();
+        matches!(progress, BackupProgress::Done { bytes: 1.., .. })
+    });
     drop(sidecar);
+    let why = request_backup(None).unwrap_err().to_string();
+    assert!(why.contains("Connection refused"), "{why}");
     assert_eq!(restore(&f, &spec), ["saved"]);
 }
 

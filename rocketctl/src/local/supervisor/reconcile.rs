@@ -1,19 +1,22 @@
 //! The operator's observe → plan → execute, with processes in place of Kubernetes.
 //!
-//! Every decision is the operator's. This file only does what the API server and the StatefulSet
-//! controller would do. A newer manifest may cancel a reconcile at any `await`.
+//! The decisions are the operator's, as long as the servers answer. This file does what the API
+//! server and the StatefulSet controller would do.
+//!
+//! A newer manifest may cancel a reconcile at any `await`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::apps::v1::StatefulSetStatus;
+use operator_core::api::ClusterMode;
 use operator_core::build::build;
 use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
     DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ReconcilePlan,
-    effective_security, plan, recorded_keys,
+    desired_pods, effective_security, plan, recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
@@ -30,6 +33,8 @@ use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
 /// Time until the next reconcile, unless a pod changes before.
 const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
+/// A ready server that gives no report for this long is taken to refuse the supervisor.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The revision of every StatefulSet, and of the pods that need no restart.
 const CURRENT_REVISION: &str = "current";
 
@@ -38,6 +43,14 @@ struct SecurityRolloutStep {
     settings: SecuritySettings,
     secrets: SecretMap,
     admin: Arc<dyn ClusterAdmin>,
+}
+
+/// Whether the next step is safe without reports, which servers refuse if their access control was
+/// set up by hand. Removing a group or changing a dledger group never is.
+fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
+    cluster.mode != ClusterMode::DLedger
+        && observed.groups().all(|group| group < cluster.broker.groups)
+        && observed.pods.iter().all(|p| p.ready && !p.terminating)
 }
 
 impl LocalClusterSupervisor {
@@ -55,6 +68,7 @@ impl LocalClusterSupervisor {
         }
         self.remove_surplus_pods().await;
         let mut step = self.begin_step(manifest, &self.observe_pods())?;
+        let mut last_answered = Instant::now();
         loop {
             let mut pod_changes = self.status_store.subscribe();
             let mut observed = self.observe_pods();
@@ -63,6 +77,15 @@ impl LocalClusterSupervisor {
             }
             observe(&*step.admin, &cluster, &mut observed).await;
             self.adapt_reports(&mut observed);
+            if observed.pods.iter().all(|p| !p.ready || p.server.is_some()) {
+                last_answered = Instant::now();
+            }
+            let probes_only =
+                last_answered.elapsed() > REPORT_TIMEOUT && probes_suffice(&cluster, &observed);
+            if probes_only {
+                // As for a new cluster, the plan then has the final objects and no restarts.
+                observed.stateful_sets.clear();
+            }
             let mut plan = plan(&cluster, &observed);
             // The plan has compared the pods with the old objects.
             if self.apply_objects(&plan, &step.secrets).await? {
@@ -71,15 +94,14 @@ impl LocalClusterSupervisor {
             self.adapt_member_address(&mut plan);
             let report = execute(&*step.admin, &plan, &observed).await;
             for restart in plan.restarts() {
-                if let Some(pod) = self.desired_pod(&restart.pod).cloned()
-                    && let Some(handle) = self.pods.get_mut(&restart.pod)
-                {
-                    handle.update(&pod);
-                }
+                self.restart(&restart.pod);
             }
-            // A start needs only the probes: brokers whose access control was set up by hand do not
-            // answer the supervisor.
-            if is_first && observed.pods.iter().all(|pod| pod.ready) {
+            if probes_only && let Some(pod) = self.next_outdated(&cluster, &observed) {
+                self.restart(&pod);
+                continue;
+            }
+            // A start needs only the probes, too.
+            if probes_only || is_first && observed.pods.iter().all(|p| p.ready && !p.terminating) {
                 plan.waiting = None;
             }
             self.report_progress(&plan, report);
@@ -95,6 +117,28 @@ impl LocalClusterSupervisor {
         self.status_store
             .change(|s| s.phase = LocalClusterPhase::Running);
         Ok(())
+    }
+
+    fn restart(&mut self, name: &str) {
+        if let Some(pod) = self.desired_pod(name).cloned()
+            && let Some(handle) = self.pods.get_mut(name)
+        {
+            handle.restart(&pod);
+        }
+    }
+
+    /// The next pod to restart, slaves before their master. A broker that does not answer gets
+    /// dynamic keys only by a restart.
+    fn next_outdated(
+        &self,
+        cluster: &ValidatedClusterSpec,
+        observed: &ObservedCluster,
+    ) -> Option<String> {
+        desired_pods(cluster).into_iter().find_map(|desired| {
+            let (pod, handle) = (observed.pod(&desired.pod)?, self.pods.get(&desired.pod)?);
+            let lacks_keys = pod.server.is_none() && handle.started_as != handle.pod;
+            (pod.revision.is_none() || lacks_keys).then_some(desired.pod)
+        })
     }
 
     /// Recalls the groups of the last run, so that a group which is added to a stopped cluster gets
