@@ -1,6 +1,6 @@
 //! The key-value tables (requests 100–102 and 219). They are kept in memory and in one JSON file,
 //! which every change replaces as a whole. In practice they contain order topics: namespace
-//! [`ORDER_TOPIC_CONFIG`].
+//! `ORDER_TOPIC_CONFIG`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -21,7 +21,7 @@ pub enum RaftEntryKind {
     Records = 0,
     /// Nothing. A leader writes this entry first in its term.
     Empty = 1,
-    /// One [`Change`] of the membership.
+    /// One [`RaftMembershipChange`] of the membership.
     Change = 2,
     /// Changes of topics and groups.
     Tables = 3,
@@ -76,7 +76,7 @@ pub struct RaftLogBase {
 }
 
 /// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the
-/// send path can append messages while the [`gate`](super::gate::Gate) is open.
+/// send path can append messages while the [`gate`](super::gate::RaftProposalGate) is open.
 ///
 /// Invariant: `base().index <= persisted() <= last_index()`.
 ///
@@ -84,7 +84,7 @@ pub struct RaftLogBase {
 pub trait RaftEntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment
     /// may only be deleted when an entry behind it is applied
-    /// ([`compactable`](super::member::Member::compactable)).
+    /// ([`compactable`](super::member::RaftMember::compactable)).
     fn base(&self) -> RaftLogBase;
 
     /// Index of the last entry that was appended or adopted; `base().index` of an empty log.
@@ -100,7 +100,8 @@ pub trait RaftEntryLog {
     /// Appends the entry's whole frame to `out`, from the tail ring or from the file.
     fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()>;
 
-    /// The payload of the entry's frame, behind its header ([`RaftEntryKind::Change`]).
+    /// The payload of the entry's frame, behind its header
+    /// ([`RaftEntryKind::RaftMembershipChange`]).
     fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>>;
 
     /// Whether `frame`, which came from the network, is the frame that `entry` describes: length,
@@ -224,7 +225,7 @@ impl RaftMembershipChange {
         out
     }
 
-    /// `None` for anything that [`Change::encode`] does not write.
+    /// `None` for anything that [`RaftMembershipChange::encode`] does not write.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut r = RaftFieldReader(bytes);
         let (op, id, address) = (r.u8()?, r.u64()?, r.text()?);

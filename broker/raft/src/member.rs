@@ -142,7 +142,7 @@ pub struct RaftPeerStatus {
     pub active: bool,
     /// Whether the member may vote and acknowledge.
     pub recovered: bool,
-    /// Whether the member may lead ([`Unfit`]).
+    /// Whether the member may lead ([`LeaderIneligibility`]).
     pub fit: bool,
 }
 
@@ -219,7 +219,7 @@ pub enum RaftRequestError {
         /// The number of entries that it lacks.
         lag: u64,
     },
-    /// The member must not lead now ([`Unfit`]).
+    /// The member must not lead now ([`LeaderIneligibility`]).
     #[error("member {0} cannot lead now: its disk takes nothing, or it is about to stop")]
     Unfit(u64),
     /// After the change too few voters would be reachable.

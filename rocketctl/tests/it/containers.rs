@@ -11,7 +11,7 @@ use operator_core::backups::BackupProgress;
 use operator_core::build::{BACKUP, RESTORE, build};
 use operator_core::validate::{OperatorDefaults, ValidatedClusterSpec, validate};
 use operator_executor::backup_agent::{
-    BackupAgentClient as _, HttpBackupAgentClient, NamedBackupParams,
+    BackupAgentClient as _, BackupAgentRequest, HttpBackupAgentClient,
 };
 use remoting::signature::SigningKey;
 use serde_json::json;
@@ -203,7 +203,7 @@ fn backup_and_restore_containers_work_with_users_and_tls() {
     let agent = sidecar.address.to_string();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let request_backup = |secret: Option<&str>| {
-        let request = NamedBackupParams {
+        let request = BackupAgentRequest {
             name: "monday".to_owned(),
             id: "1".to_owned(),
             keep_seconds: Some(3600),

@@ -12,7 +12,7 @@ use crate::gate::RaftProposalRejection;
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes one membership change and returns its index. The change is in force when
-    /// [`RaftOutput::conf`](super::Output::conf) reports it.
+    /// [`RaftOutput::conf`](super::RaftOutput::conf) reports it.
     pub fn propose(
         &mut self,
         change: RaftMembershipChange,

@@ -24,7 +24,7 @@ pub(super) enum LeaderTransferState {
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
     /// the other member to take over. The transfer is given up after 500 ms.
-    /// [`RaftOutput::role`](super::Output::role) reports that it is complete.
+    /// [`RaftOutput::role`](super::RaftOutput::role) reports that it is complete.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
             return Err(RaftRequestError::NotLeader);
