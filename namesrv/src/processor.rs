@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::EXTERNAL_ADDRESSES;
 use bytes::BytesMut;
 use protocol::body::{
     BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
     TopicList, TopicRouteData,
 };
 use protocol::command::DetachedReplyTarget;
-use protocol::constants::ORDER_TOPIC_CONFIG;
+use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::Connection;

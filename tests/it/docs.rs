@@ -157,6 +157,13 @@ fn the_site_has_every_page_and_no_broken_link() {
                 _ if directory.is_empty() => target.to_owned(),
                 _ => format!("{directory}/{target}"),
             };
+            if target.ends_with(".png") {
+                let image = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+                    .join("../docs")
+                    .join(target);
+                assert!(image.exists(), "docs/{name}: no image {link}");
+                continue;
+            }
             let found = pages
                 .get(&target)
                 .unwrap_or_else(|| panic!("docs/{name}: no page {link}"));

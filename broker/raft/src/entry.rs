@@ -101,7 +101,7 @@ pub trait RaftEntryLog {
     fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()>;
 
     /// The payload of the entry's frame, behind its header
-    /// ([`RaftEntryKind::RaftMembershipChange`]).
+    /// ([`RaftEntryKind::Change`]).
     fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>>;
 
     /// Whether `frame`, which came from the network, is the frame that `entry` describes: length,

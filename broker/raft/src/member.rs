@@ -12,7 +12,7 @@ use crate::entry::{
     RaftMemberRecoveryState, RaftMembershipChange,
 };
 use crate::gate::{RaftProposalGate, RaftProposalRejection};
-use crate::message::{RaftPeerMessage, RaftPeerMessageType};
+use crate::message::{APPEND_BYTES, RaftPeerMessage, RaftPeerMessageType};
 use crate::storage::RaftStorage;
 
 mod eligibility;
@@ -41,8 +41,6 @@ pub const HEARTBEAT_TICKS: usize = 5;
 pub const ELECTION_TICKS: usize = 100;
 /// The same while no leader is known: 500 ms.
 pub const LEADERLESS_ELECTION_TICKS: usize = 25;
-/// Bytes of frames in one message. A message with entries has at least one frame.
-pub const APPEND_BYTES: u64 = 1024 * 1024;
 /// The most messages with entries that are in flight to one follower.
 pub const MAX_INFLIGHT: usize = 128;
 

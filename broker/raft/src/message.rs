@@ -6,13 +6,15 @@
 
 use super::entry::{Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogBase};
 
-/// The most entries of one message. What fits into [`super::member::APPEND_BYTES`] is usually far
+/// The most entries of one message. What fits into [`super::message::APPEND_BYTES`] is usually far
 /// less.
 pub const MAX_ENTRIES: usize = 16 * 1024;
+/// Bytes of frames in one message. A message with entries has at least one frame.
+pub const APPEND_BYTES: u64 = 1024 * 1024;
 /// The longest context, in bytes. The receiver sends it back unchanged.
 pub const MAX_CONTEXT: usize = 32;
 /// The most bytes of frames in one message. One frame may be larger than
-/// [`super::member::APPEND_BYTES`], but not larger than this.
+/// [`super::message::APPEND_BYTES`], but not larger than this.
 pub const MAX_FRAMES: u64 = 64 * 1024 * 1024;
 /// The longest encoded message, without its frames.
 pub const MAX_ENCODED: usize = 1024 * 1024;

@@ -8,8 +8,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft::{Error, GetEntriesContext, RaftState, StorageError};
 
 use super::entry::{HardState, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog};
-use super::member::APPEND_BYTES;
-use super::message::MAX_ENTRIES;
+use super::message::{APPEND_BYTES, MAX_ENTRIES};
 
 /// One byte of an entry's data stands for this many bytes of its frame.
 const WEIGHT: u32 = 64;

@@ -13,10 +13,10 @@ use broker_raft::entry::{
 };
 use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
-    APPEND_BYTES, ELECTION_TICKS, RaftCommitWatermark, RaftMember, RaftOutput, RaftRole,
-    RaftRoleState, RaftSettings, TICK_MS,
+    ELECTION_TICKS, RaftCommitWatermark, RaftMember, RaftOutput, RaftRole, RaftRoleState,
+    RaftSettings, TICK_MS,
 };
-use broker_raft::message::RaftPeerMessage;
+use broker_raft::message::{APPEND_BYTES, RaftPeerMessage};
 
 use crate::disk::{self, SEGMENT, SimDisk, SimLog, SimStateFile};
 use crate::metadata::{CommittedChanges, InMemoryMetadata};

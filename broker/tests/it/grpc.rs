@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::grpc::code;
 use ::grpc::message::*;
-use admin::{AdminClient, EXTERNAL_ADDRESSES};
+use admin::AdminClient;
 use broker::BrokerConfig;
 use futures::channel::mpsc;
 use harness::{
@@ -18,6 +18,7 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper::http;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::constants::EXTERNAL_ADDRESSES;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use tokio::net::TcpStream;

@@ -12,11 +12,6 @@ use protocol::constants::MASTER_ID;
 /// The consumer group as which tools read messages.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
-/// Namespace of the name servers' key-value tables with the addresses for clients that cannot reach
-/// the brokers' own: the `host:port` inside → the one outside. The keys are the addresses that
-/// brokers register, and those of their gRPC ports.
-pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";
-
 /// The addresses of the masters, by broker name. While a group has no master, another replica
 /// stands in: it answers requests, and refuses changes with a reason, so nobody takes them for
 /// done.

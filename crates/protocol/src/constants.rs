@@ -10,3 +10,7 @@ pub const AUTO_CREATE_TOPIC_KEY_TOPIC: &str = "TBW102";
 pub const RETRY_GROUP_TOPIC_PREFIX: &str = "%RETRY%";
 /// Prefix of a consumer group's dead-letter topic.
 pub const DLQ_GROUP_TOPIC_PREFIX: &str = "%DLQ%";
+/// Namespace of the name servers' key-value tables with the addresses for clients that cannot reach
+/// the brokers' own: the `host:port` inside → the one outside. The keys are the addresses that
+/// brokers register, and those of their gRPC ports.
+pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";

@@ -5,15 +5,20 @@
 //! decoder: unknown keys, numbers and booleans as ext values, any order, white space, `null`, and
 //! invalid UTF-8 (which is replaced).
 
+// A view may refer to the cached send that it repeats, so these belong together.
+pub(crate) mod header_cache;
+pub mod send;
+mod send_cache;
+
 use std::borrow::Cow;
 use std::ops::Range;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::send_cache::RepeatedSendHeader;
 use super::ext::{CustomHeaderError, ExtFields, from_fields, parse_int};
 use super::frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, SerializeType};
-use super::send_cache::RepeatedSendHeader;
 use super::text::{EscapedHeaderText, find_quote_or_backslash};
 use super::{LanguageCode, json};
 
@@ -121,7 +126,7 @@ pub struct RemotingHeaderView<'a> {
     remark: Option<EscapedHeaderText<'a>>,
     ext: ExtFieldsSource<'a>,
     /// Set if this is a send that repeats a known one.
-    pub(super) repetition: Option<RepeatedSendHeader<'a>>,
+    repetition: Option<RepeatedSendHeader<'a>>,
 }
 
 impl<'a> RemotingHeaderView<'a> {

@@ -20,7 +20,6 @@ pub mod constants;
 pub mod ext;
 pub mod frame;
 pub mod header;
-mod header_cache;
 mod header_view;
 pub mod json;
 pub mod language;
@@ -28,15 +27,13 @@ pub mod message;
 pub mod pull;
 pub mod request_code;
 pub mod response_code;
-pub mod send;
-mod send_cache;
 mod text;
 
 pub use command::RemotingCommand;
 pub use ext::{CustomHeaderError, ExtFields};
 pub use frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, MAX_FRAME, SerializeType};
-pub use header_cache::RemotingHeaderCache;
-pub use header_view::{ExtFieldsIter, RemotingHeaderView};
+pub use header_view::header_cache::RemotingHeaderCache;
+pub use header_view::{ExtFieldsIter, RemotingHeaderView, send};
 pub use language::LanguageCode;
 pub use text::EscapedHeaderText;
 

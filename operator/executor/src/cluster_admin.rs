@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::{AdminClient, EXTERNAL_ADDRESSES};
+use admin::AdminClient;
 use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use operator_core::keys;
@@ -18,7 +18,7 @@ use operator_core::plan::{
     PlannedMembershipChange, ReplicationStatus,
 };
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
-use protocol::constants::ORDER_TOPIC_CONFIG;
+use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
 use remoting::client::{ClientConfig, RemotingClient};
 
 use crate::backup_agent;

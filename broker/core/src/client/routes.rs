@@ -2,9 +2,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::{AdminClient, EXTERNAL_ADDRESSES};
+use admin::AdminClient;
 use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
+use protocol::constants::EXTERNAL_ADDRESSES;
 use remoting::RemotingClient;
 
 /// Limit of the wait for a name server. Clients give up after 3 s.

@@ -6,9 +6,9 @@
 
 use std::num::NonZeroU32;
 
-use super::header_view::{JsonHeaderFieldIndex, RemotingHeaderView, is_quoted};
 use super::send_cache::CachedSendHeader;
-use super::{DecodeError, SerializeType};
+use super::{JsonHeaderFieldIndex, RemotingHeaderView, is_quoted};
+use crate::{DecodeError, SerializeType};
 
 /// Number of remembered headers, each with another length, because the length of values changes
 /// from time to time.

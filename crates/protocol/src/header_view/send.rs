@@ -5,14 +5,14 @@ use std::num::NonZeroU32;
 
 use bytes::{BufMut, BytesMut};
 
-use super::ext::{CustomHeaderError, parse_bool};
-use super::frame::{
+use super::send_cache::RepeatedSendHeader;
+use crate::ext::{CustomHeaderError, parse_bool};
+use crate::frame::{
     FLAG_RESPONSE, FixedHeaderFields, RemotingFrameWriter, SerializeType, end_frame, put_int,
     put_json_str,
 };
-use super::send_cache::RepeatedSendHeader;
-use super::text::{EscapedHeaderText, int_field};
-use super::{LanguageCode, RemotingHeaderView, VERSION, request_code};
+use crate::text::{EscapedHeaderText, int_field};
+use crate::{LanguageCode, RemotingHeaderView, VERSION, request_code};
 
 /// Header of a send. Requests 310, 320 and 325 have single letters as field names, 10 and 324 full
 /// names.

@@ -5,12 +5,12 @@
 use std::borrow::Cow;
 use std::num::NonZeroU32;
 
-use super::ext::parse_int;
-use super::header_view::{HeaderTextSpan, RemotingHeaderView, is_quoted};
-use super::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR};
-use super::request_code;
 use super::send::{SendHeader, short_field_name, uses_short_field_names};
-use super::text::EscapedHeaderText;
+use super::{HeaderTextSpan, RemotingHeaderView, is_quoted};
+use crate::ext::parse_int;
+use crate::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR};
+use crate::request_code;
+use crate::text::EscapedHeaderText;
 
 /// Properties whose values differ from message to message. The broker needs only the places of
 /// these values.
