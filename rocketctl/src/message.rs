@@ -120,7 +120,7 @@ const ROUTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 fn delay_property(text: &str) -> Result<(&'static str, String)> {
     match text.parse::<u64>() {
         Ok(level @ 1..=18) => Ok((property::DELAY, level.to_string())),
-        Ok(number) => bail!("delay levels are 1 to 18; a duration needs a unit, as in {number}s"),
+        Ok(_) => bail!("delay levels are 1 to 18; a duration needs a unit, as in 90s"),
         Err(_) => Ok((
             property::TIMER_DELAY_MS,
             duration(text)?.as_millis().to_string(),
@@ -159,7 +159,15 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         further.insert(name.to_owned(), value.to_owned());
     }
 
+    // A message group has one queue, as with upstream's `SelectMessageQueueByHash`.
+    let pinned = args.message_group.as_ref().map(|key| {
+        queues[java_string_hash(key).unsigned_abs() as usize % queues.len()]
+            .0
+            .clone()
+    });
     let mut sender = CliProducer {
+        pinned,
+        first_queue: usize::try_from(now_ms()).unwrap_or(0),
         admin,
         args,
         queues,
@@ -178,6 +186,10 @@ struct CliProducer<'a> {
     admin: AdminClient,
     args: &'a SendArgs,
     queues: Vec<(MessageQueue, String)>,
+    /// The queue of `--message-group`. It stays when the route changes, to keep the order.
+    pinned: Option<MessageQueue>,
+    /// Index of the first message's queue, modulo the number of queues.
+    first_queue: usize,
     further: BTreeMap<String, String>,
     sent: u64,
     /// When the queues were asked for.
@@ -238,8 +250,8 @@ impl CliProducer<'_> {
         push_property(&mut properties, property::WAIT, b"true");
         // The queues are used in turn, beginning with a different one for each call. If a broker
         // refuses, the next broker gets the message.
-        let start = usize::try_from(now_ms())
-            .unwrap_or(0)
+        let start = self
+            .first_queue
             .wrapping_add(usize::try_from(self.sent).unwrap_or(0));
         // Brokers come and go, and masters change.
         let is_new =
@@ -279,9 +291,17 @@ impl CliProducer<'_> {
     ) -> Result<(MessageQueue, SendResult)> {
         let (admin, group) = (&self.admin, &self.args.group);
         let mut failure = anyhow::anyhow!("nothing was sent");
-        // A message group has one queue, as with upstream's `SelectMessageQueueByHash`.
-        let (start, most) = match &self.args.message_group {
-            Some(key) => (java_string_hash(key).unsigned_abs() as usize, 1),
+        let (start, most) = match &self.pinned {
+            Some(pinned) => {
+                let index = self.queues.iter().position(|(queue, _)| queue == pinned);
+                let gone = || {
+                    format!(
+                        "the message group's queue on {} is not writable",
+                        pinned.broker_name
+                    )
+                };
+                (index.with_context(gone)?, 1)
+            }
             None => (start, usize::MAX),
         };
         for (queue, address) in attempts(&self.queues, start).take(most) {

@@ -18,6 +18,10 @@ use harness::{TIMEOUT, eventually_blocking};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
+/// Clusters in different data directories do not know each other's blocks of ports, so tests with
+/// `--single-address` take turns.
+static SINGLE_ADDRESS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 struct LocalClusterFixture {
     directory: tempfile::TempDir,
 }
@@ -382,6 +386,7 @@ fn brokers_that_refuse_the_supervisor_are_changed_by_restarts() {
 
 #[test]
 fn members_and_name_servers_are_added_on_a_single_address() {
+    let _turn = SINGLE_ADDRESS.lock();
     let f = LocalClusterFixture::new();
     let small = f.file("{mode: dledger, nameServer: {replicas: 1}}");
     f.up(&small, &["--single-address"]);
@@ -669,6 +674,7 @@ fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
 
 #[test]
 fn one_loopback_address_is_enough() {
+    let _turn = SINGLE_ADDRESS.lock();
     let f = LocalClusterFixture::new();
     let file = f.file("{mode: multi-master}");
     f.up(&file, &["--single-address"]);
@@ -860,6 +866,7 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
 
 #[test]
 fn masters_stop_before_their_slaves() {
+    let _turn = SINGLE_ADDRESS.lock();
     let f = LocalClusterFixture::new();
     let file = f.file("{mode: 2m-2s-sync, nameServer: {replicas: 1}, broker: {groups: 1}}");
     let mut child = f

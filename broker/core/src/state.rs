@@ -21,7 +21,7 @@ use crate::delay::schedule::ScheduleMessageService;
 use crate::delay::timers::TimerMessageService;
 use crate::filter::SqlExpressionCache;
 use crate::longpolling::PullRequestHoldService;
-use crate::metadata::committer::{MetadataCommitPoint, MetadataCommitUnknown, MetadataCommitter};
+use crate::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown, MetadataCommitter};
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::subscription::SubscriptionGroupManager;
@@ -258,7 +258,7 @@ impl BrokerState {
 
     /// Whether changes of topics and groups since then are durable, and the name servers know every
     /// topic.
-    pub fn is_metadata_published(&self, since: MetadataCommitPoint) -> bool {
+    pub fn is_metadata_published(&self, since: MetadataCommitEra) -> bool {
         self.node.registrar.is_up_to_date() && self.metadata.agreement.is_committed(since)
     }
 
@@ -266,7 +266,7 @@ impl BrokerState {
     /// is short.
     pub async fn wait_for_metadata(
         &self,
-        since: MetadataCommitPoint,
+        since: MetadataCommitEra,
     ) -> Result<(), MetadataCommitUnknown> {
         let agreed = self.metadata.agreement.wait_committed(since).await;
         self.node.registrar.wait_up_to_date().await;

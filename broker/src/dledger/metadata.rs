@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use broker_core::access::users::User;
 use broker_core::metadata::committer::{
-    MetadataChangeBatch, MetadataCommitError, MetadataCommitFuture, MetadataCommitPoint,
+    MetadataChangeBatch, MetadataCommitEra, MetadataCommitError, MetadataCommitFuture,
     MetadataCommitUnknown, MetadataCommitter, SubscriptionGroupRow,
 };
 use broker_core::{BrokerState, config_file};
@@ -558,18 +558,18 @@ impl MetadataCommitter for ReplicatedMetadata {
         appended
     }
 
-    fn current_version(&self) -> MetadataCommitPoint {
-        MetadataCommitPoint {
+    fn current_version(&self) -> MetadataCommitEra {
+        MetadataCommitEra {
             era: self.progress.borrow().era,
         }
     }
 
-    fn is_committed(&self, since: MetadataCommitPoint) -> bool {
+    fn is_committed(&self, since: MetadataCommitEra) -> bool {
         let ledger = self.ledger.lock();
         !ledger.has_pending() && self.progress.borrow().era == since.era
     }
 
-    fn wait_committed(&self, since: MetadataCommitPoint) -> MetadataCommitFuture<'_> {
+    fn wait_committed(&self, since: MetadataCommitEra) -> MetadataCommitFuture<'_> {
         Box::pin(async move {
             let newest = self.ledger.lock().newest();
             let mut progress = self.progress.subscribe();

@@ -47,9 +47,9 @@ pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
 /// Receives what the broker asks the client.
 #[derive(Default)]
-struct TelemetryInbox(Mutex<Option<TelemetrySender>>);
+struct TelemetryRequestForwarder(Mutex<Option<TelemetrySender>>);
 
-impl TelemetryInbox {
+impl TelemetryRequestForwarder {
     fn asked(&self, request: &RemotingCommand) -> Option<RemotingCommand> {
         if request.code != request_code::CHECK_TRANSACTION_STATE {
             let remark = "clients that speak gRPC do not report this";
@@ -93,7 +93,7 @@ pub(super) struct GrpcSession {
     language: LanguageCode,
     version: i32,
     connection: InProcessClient<RequestDispatcher>,
-    inbox: Arc<TelemetryInbox>,
+    inbox: Arc<TelemetryRequestForwarder>,
     profile: Mutex<GrpcClientProfile>,
     held: Mutex<Vec<PushConsumerPopBatch>>,
 }
@@ -104,7 +104,7 @@ impl GrpcSession {
         from: &GrpcCallContext,
         local: SocketAddr,
     ) -> Self {
-        let inbox = Arc::new(TelemetryInbox::default());
+        let inbox = Arc::new(TelemetryRequestForwarder::default());
         let asked = Arc::clone(&inbox);
         let connection =
             InProcessClient::connect(Arc::clone(door), from.peer, local, move |request| {

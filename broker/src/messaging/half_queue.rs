@@ -120,7 +120,7 @@ fn count(counter: &AtomicU64) {
 
 /// Where an open half message is copied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HalfMessageMove {
+pub(super) enum HalfMessageDestination {
     /// To the end of the half queue, because its producer is asked. Contains how many times,
     /// including this one.
     Check(i32),
@@ -135,11 +135,14 @@ pub(super) enum HalfMessageMove {
 /// result starts with one record for each copy.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
-    moves: &[(HalfMessage<'_>, HalfMessageMove)],
+    moves: &[(HalfMessage<'_>, HalfMessageDestination)],
 ) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let max_time_topic = if moves.iter().any(|(_, to)| *to == HalfMessageMove::GiveUp) {
+    let max_time_topic = if moves
+        .iter()
+        .any(|(_, to)| *to == HalfMessageDestination::GiveUp)
+    {
         Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
     } else {
         None
@@ -147,16 +150,16 @@ pub(super) fn move_half_messages(
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageMove::Check(times) => lossy(half.copied_properties(Some(*times))),
-            HalfMessageMove::Forward => lossy(half.copied_properties(None)),
-            HalfMessageMove::GiveUp => String::from_utf8_lossy(half.record.properties),
+            HalfMessageDestination::Check(times) => lossy(half.copied_properties(Some(*times))),
+            HalfMessageDestination::Forward => lossy(half.copied_properties(None)),
+            HalfMessageDestination::GiveUp => String::from_utf8_lossy(half.record.properties),
         })
         .collect();
     let ops: Vec<TransactionOpMessages> = moves
         .iter()
         .map(|(half, to)| match to {
-            HalfMessageMove::Check(times) => TransactionOpMessages::of_moved(half, *times),
-            HalfMessageMove::Forward | HalfMessageMove::GiveUp => {
+            HalfMessageDestination::Check(times) => TransactionOpMessages::of_moved(half, *times),
+            HalfMessageDestination::Forward | HalfMessageDestination::GiveUp => {
                 TransactionOpMessages::of_moved(half, 0)
             }
         })
@@ -164,7 +167,7 @@ pub(super) fn move_half_messages(
     let mut messages = Vec::with_capacity(moves.len() * 2);
     for ((half, to), properties) in moves.iter().zip(&properties) {
         let topic = match (to, &max_time_topic) {
-            (HalfMessageMove::GiveUp, Some(topic)) => topic,
+            (HalfMessageDestination::GiveUp, Some(topic)) => topic,
             _ => &half_topic,
         };
         messages.push(copy_of(&half.record, topic, properties));

@@ -27,7 +27,7 @@ use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::PutError;
 
-use super::half_queue::{HalfMessageMove, move_half_messages};
+use super::half_queue::{HalfMessageDestination, move_half_messages};
 use super::transactions::{HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states};
 use super::worker::ServiceThread;
 
@@ -252,17 +252,17 @@ impl TransactionCheckService {
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let to = match half.examine(&round) {
                     TransactionCheckAction::EndRound => break 'round,
-                    TransactionCheckAction::GiveUp => HalfMessageMove::GiveUp,
+                    TransactionCheckAction::GiveUp => HalfMessageDestination::GiveUp,
                     TransactionCheckAction::Check(times)
                         if matches!(self.producer(&half, times), ProducerAvailability::Busy) =>
                     {
                         break 'round;
                     }
-                    TransactionCheckAction::Check(times) => HalfMessageMove::Check(times),
+                    TransactionCheckAction::Check(times) => HalfMessageDestination::Check(times),
                     TransactionCheckAction::Wait(_)
                         if self.is_left_behind(offset, phy_offset, end) =>
                     {
-                        HalfMessageMove::Forward
+                        HalfMessageDestination::Forward
                     }
                     TransactionCheckAction::Wait(until) => {
                         if immune.len() < MAX_IMMUNE {
@@ -306,7 +306,7 @@ impl TransactionCheckService {
     fn execute_batch(&self, batch: &HalfMessageMoveBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let moves: Vec<(HalfMessage<'_>, HalfMessageMove)> = batch
+        let moves: Vec<(HalfMessage<'_>, HalfMessageDestination)> = batch
             .moves
             .iter()
             .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
@@ -317,7 +317,7 @@ impl TransactionCheckService {
 
     fn carry_out_moves(
         &self,
-        moves: &[(HalfMessage<'_>, HalfMessageMove)],
+        moves: &[(HalfMessage<'_>, HalfMessageDestination)],
     ) -> Result<(), PutError> {
         if moves.is_empty() {
             return Ok(());
@@ -356,7 +356,7 @@ impl TransactionCheckService {
         let mut asked = 0;
         for (at, (half, to)) in moves.iter().enumerate() {
             match to {
-                HalfMessageMove::Check(times) => {
+                HalfMessageDestination::Check(times) => {
                     let Some(copy) = appended.records.get(at) else {
                         continue;
                     };
@@ -369,7 +369,7 @@ impl TransactionCheckService {
                     let properties = half.copied_properties(Some(*times));
                     asked += u32::from(self.send_check_request(half, *times, &place, &properties));
                 }
-                HalfMessageMove::GiveUp => {
+                HalfMessageDestination::GiveUp => {
                     tracing::warn!(
                         topic = half.topic,
                         group = half.group,
@@ -377,7 +377,7 @@ impl TransactionCheckService {
                         "a half message was checked too often, or is too old: moved to TRANS_CHECK_MAX_TIME_TOPIC"
                     );
                 }
-                HalfMessageMove::Forward => {}
+                HalfMessageDestination::Forward => {}
             }
         }
         if asked > 0 {
@@ -386,7 +386,7 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageMove)]) {
+    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageDestination)]) {
         for (half, _) in moves {
             self.state.half_messages.reopen(half.offset);
         }
@@ -395,9 +395,14 @@ impl TransactionCheckService {
     /// Handles a half message that is too large to be copied. This happens if the properties have
     /// no space for the number of checks, or if `maxMessageSize` was lowered. Its producer is asked
     /// in every round.
-    fn cannot_be_copied(&self, half: &HalfMessage<'_>, to: HalfMessageMove, error: &PutError) {
+    fn cannot_be_copied(
+        &self,
+        half: &HalfMessage<'_>,
+        to: HalfMessageDestination,
+        error: &PutError,
+    ) {
         tracing::warn!(topic = half.topic, offset = half.offset.own, %error, "a half message cannot be copied");
-        if to == HalfMessageMove::GiveUp {
+        if to == HalfMessageDestination::GiveUp {
             return;
         }
         self.state.half_messages.reopen(half.offset);
@@ -499,7 +504,7 @@ impl TransactionCheckService {
 /// Half messages that are copied together.
 #[derive(Default)]
 struct HalfMessageMoveBatch {
-    moves: Vec<(Bytes, HalfMessageMove)>,
+    moves: Vec<(Bytes, HalfMessageDestination)>,
     bytes: usize,
 }
 

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
-use broker_core::metadata::committer::{MetadataCommitPoint, MetadataCommitUnknown};
+use broker_core::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown};
 use broker_core::metadata::topic::{Topic, TopicTable};
 use bytes::BytesMut;
 use protocol::command::ReplyTarget;
@@ -276,7 +276,7 @@ fn respond_after_metadata(
     connection: &Arc<Connection>,
     request: &RemotingRequestView<'_>,
     reply: RemotingCommand,
-    before: Option<MetadataCommitPoint>,
+    before: Option<MetadataCommitEra>,
     out: &mut BytesMut,
 ) {
     let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {

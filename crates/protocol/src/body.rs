@@ -150,7 +150,7 @@ names! {
 
     /// Where a group without a stored offset starts.
     ConsumeFromWhere {
-        /// At the end of the queue.
+        /// At the end; but at 0 for retry topics, and while message 0 is still in memory.
         #[default]
         ConsumeFromLastOffset = "CONSUME_FROM_LAST_OFFSET",
         /// Deprecated; clients treat it like `ConsumeFromLastOffset`.

@@ -37,7 +37,7 @@ headers! {
         default_topic: String,
         /// Number of queues requested for an automatically created topic.
         default_topic_queue_nums: i32,
-        /// Index of the queue within its topic on one broker, from 0.
+        /// Index of the queue; a negative one lets the broker choose.
         queue_id: i32,
         /// Bits of [`crate::message::sys_flag`].
         sys_flag: i32,
@@ -75,7 +75,7 @@ headers! {
         /// Number of queues requested for an automatically created topic.
         #[serde(rename = "d")]
         default_topic_queue_nums: i32,
-        /// Index of the queue within its topic on one broker, from 0.
+        /// Index of the queue; a negative one lets the broker choose.
         #[serde(rename = "e")]
         queue_id: i32,
         /// Bits of [`crate::message::sys_flag`].
@@ -157,7 +157,7 @@ headers! {
         expression_type: Option<String>,
         /// Size limit for the returned messages; older clients send none.
         max_msg_bytes: Option<i32>,
-        /// Number of upstream's `BenchRequestSource`, set by a proxy.
+        /// Number of upstream's `RequestSource`, set by a proxy.
         request_source: Option<i32>,
         /// The client for which a proxy pulls (upstream's spelling).
         proxy_froward_client_id: Option<String>,
@@ -193,7 +193,7 @@ headers! {
         /// 0 lets the broker choose; a negative level means the dead-letter queue.
         #[serde(default)]
         delay_level: i32,
-        /// Id that a retried message had at its first delivery.
+        /// The client's `msgId` of the failed message.
         origin_msg_id: Option<String>,
         /// The topic that a retried message was first sent to.
         origin_topic: Option<String>,
@@ -458,7 +458,7 @@ headers! {
         consumer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// Index of the queue; negative for all queues of the topic.
+        /// The queue id that the waiting pops named; -1 counts those for any queue.
         queue_id: i32,
     }
 
@@ -556,7 +556,7 @@ headers! {
         topic: String,
         /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
-        /// Whether to count only messages that are in the consume queue.
+        /// Ignored by brokers.
         committed: Option<bool>,
     }
 
@@ -631,7 +631,7 @@ headers! {
         group: String,
         /// Target time in milliseconds since the epoch; -1 for the end of the queue.
         timestamp: i64,
-        /// Whether offsets may also move forward.
+        /// Whether offsets may also move forward. Ignored with `useServerSideResetOffset`.
         #[serde(default)]
         is_force: bool,
         /// Explicit target offset instead of a time.
@@ -722,7 +722,7 @@ headers! {
     GetTopicConfigRequestHeader {
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// Whether queues of a static topic are meant as logical ones.
+        /// Whether the response includes a static topic's queue mapping.
         lo: Option<bool>,
     }
 

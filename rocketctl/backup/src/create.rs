@@ -49,7 +49,7 @@ pub struct BackupSourceStore {
 
 /// Result of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackupSummary {
+pub struct BackupCreateOutcome {
     /// Time of the newest backup.
     pub time: i64,
     /// Bytes that were uploaded. If nothing has changed since the last backup, no new one is made,
@@ -95,7 +95,7 @@ impl BackupSourceStore {
         &mut self,
         to: &BackupRepository,
         now_ms: i64,
-    ) -> Result<BackupSummary, BackupError> {
+    ) -> Result<BackupCreateOutcome, BackupError> {
         if self.own.is_none() {
             // The user may have moved the backups of another log away.
             self.last = None;
@@ -161,7 +161,7 @@ impl BackupSourceStore {
         &mut self,
         to: &BackupRepository,
         now_ms: i64,
-    ) -> Result<Option<BackupSummary>, BackupError> {
+    ) -> Result<Option<BackupCreateOutcome>, BackupError> {
         let (root, commit_log) = (self.root.clone(), self.commit_log.clone());
         // The log is read after the offsets, so that it contains what they point to.
         let (log, files, extent) = blocking(move || {
@@ -189,7 +189,7 @@ impl BackupSourceStore {
             BackupLogContinuity::With(keep) => (keep, None),
             BackupLogContinuity::Before => {
                 self.own = None;
-                return Ok(Some(BackupSummary {
+                return Ok(Some(BackupCreateOutcome {
                     time: last.time,
                     uploaded: 0,
                     log: last.start()..last.end,
@@ -291,7 +291,7 @@ impl BackupSourceStore {
             time: last.time,
             ..next.clone()
         };
-        let created = |manifest: &BackupManifest, uploaded| BackupSummary {
+        let created = |manifest: &BackupManifest, uploaded| BackupCreateOutcome {
             time: manifest.time,
             uploaded,
             log: manifest.start()..manifest.end,

@@ -25,7 +25,7 @@ pub mod plan;
 mod prune;
 mod restore;
 
-pub use create::{BackupSourceStore, BackupSummary};
+pub use create::{BackupCreateOutcome, BackupSourceStore};
 pub use error::BackupError;
 pub use manifest::{BackupManifest, BackupObject, NamedBackup};
 pub use objects::BackupRepository;

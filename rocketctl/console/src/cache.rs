@@ -140,7 +140,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
 
     async fn get<F>(
         &self,
-        cache: &CachedAdminClient,
+        cache: &AdminResponseCacheReader,
         address: &str,
         subject: &str,
         fresh: Duration,
@@ -359,7 +359,7 @@ pub(crate) struct ConsoleClusterCache {
 }
 
 /// One page's view of the responses, with its time limit.
-pub(crate) struct CachedAdminClient {
+pub(crate) struct AdminResponseCacheReader {
     servers: Arc<ThrottledAdminClient>,
     cluster: Arc<ConsoleClusterCache>,
     until: tokio::time::Instant,
@@ -395,8 +395,8 @@ impl ConsoleClusterCache {
         }
     }
 
-    pub(crate) fn reader(self: &Arc<Self>) -> CachedAdminClient {
-        CachedAdminClient {
+    pub(crate) fn reader(self: &Arc<Self>) -> AdminResponseCacheReader {
+        AdminResponseCacheReader {
             servers: self.servers.clone(),
             cluster: self.clone(),
             until: tokio::time::Instant::now() + PAGE_WAIT,
@@ -432,7 +432,7 @@ pub(crate) const SEARCHES: &str = "CONSOLE_SEARCHES";
 /// The key of what name servers answer. [`AdminClient`] chooses one that answers.
 const NAME_SERVERS: &str = "";
 
-impl CachedAdminClient {
+impl AdminResponseCacheReader {
     pub(crate) async fn cluster_info(&self) -> CachedAdminResponse<ClusterInfo> {
         let cluster = Arc::clone(&self.cluster);
         let ask = |admin: AdminClient| async move {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use admin::{AdminClient, GroupDescription, GroupSummary, OffsetResetTarget, consumer_lag};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use protocol::body::MessageQueue;
+use protocol::body::{MessageQueue, TopicRouteData};
 use serde_json::{Value, json};
 
 use crate::client::admin;
@@ -73,7 +73,7 @@ fn reset_target(text: &str) -> Result<OffsetResetTarget> {
         ("earliest", _) => return Ok(OffsetResetTarget::Start),
         ("latest", _) => return Ok(OffsetResetTarget::End),
         (_, Some(ago)) => before(duration(ago)?),
-        _ => at(text)?.as_millisecond(),
+        _ => at(text).context("expected earliest, latest, a time before now such as -2h, or a time such as 2026-01-31T12:00:00Z")?.as_millisecond(),
     };
     Ok(OffsetResetTarget::Time(ms.max(0)))
 }
@@ -163,25 +163,45 @@ fn print_description(group: &GroupDescription) {
     }
 }
 
+/// Fails if every master says that it does not have the group.
+pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()> {
+    for master in admin.masters(None).await?.values() {
+        if !matches!(admin.subscription_group(master, group).await, Ok(None)) {
+            return Ok(());
+        }
+    }
+    bail!("no broker knows the group {group}")
+}
+
+/// Name servers forget a broker that is down, so only the user can tell whether one is missing.
+pub(super) fn note_covered_brokers(route: &TopicRouteData) {
+    let names: Vec<&str> = route
+        .broker_datas
+        .iter()
+        .map(|data| data.broker_name.as_str())
+        .collect();
+    eprintln!(
+        "this covers {}, and no broker that is down",
+        names.join(", ")
+    );
+}
+
 async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     let (group, topic) = (&args.group, &args.topic);
     let route = admin.require_route(topic).await?;
-    let rows = admin.preview_reset(&route, group, topic, args.to).await?;
+    require_group(admin, group).await?;
+    let mut rows = admin.preview_reset(&route, group, topic, args.to).await?;
+    let mut errors = Vec::new();
     if args.execute {
-        let outcomes = admin
+        for (broker, outcome) in admin
             .reset_offsets(&route, group, topic, args.to, true)
-            .await;
-        let all = outcomes.len();
-        let errors: Vec<String> = outcomes
-            .into_iter()
-            .filter_map(|(broker, outcome)| Some(format!("{broker}: {}", outcome.err()?)))
-            .collect();
-        ensure!(
-            errors.is_empty(),
-            "the reset failed on {} of {all} brokers: {}",
-            errors.len(),
-            errors.join("; ")
-        );
+            .await
+        {
+            if let Err(error) = outcome {
+                rows.retain(|row| row.broker != broker);
+                errors.push(format!("{broker}: {error}"));
+            }
+        }
     }
     args.output.show(&rows, || {
         let mut table = TextTable::new(["BROKER", "QUEUE", "OLD", "NEW", "SKIPPED", "REDELIVERED"]);
@@ -197,6 +217,12 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
         }
         table.print();
     })?;
+    ensure!(
+        errors.is_empty(),
+        "the reset failed on {}",
+        errors.join("; ")
+    );
+    note_covered_brokers(&route);
     if !args.execute {
         eprintln!("nothing was changed; add --execute to reset the offsets");
     }

@@ -11,6 +11,7 @@ use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::message::property;
 use serde::Serialize;
 
+use super::consumer::{note_covered_brokers, require_group};
 use crate::client::admin;
 use crate::message::shown_body;
 use crate::output::{OutputFormat, TextTable, sanitize, time};
@@ -80,7 +81,11 @@ async fn newest(
 ) -> Result<(TopicRouteData, Vec<DeadLetterRow>)> {
     let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
     // The first dead letter creates the topic.
-    let route = admin.topic_route(&topic).await?.unwrap_or_default();
+    let Some(route) = admin.topic_route(&topic).await? else {
+        require_group(admin, group).await?;
+        return Ok(Default::default());
+    };
+    note_covered_brokers(&route);
     let all = MessageSearchCriteria {
         to_ms: i64::MAX,
         ..MessageSearchCriteria::default()

@@ -1,7 +1,7 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
 use admin::{MAX_NAME_LENGTH, OrderConfUpdate, is_system_topic, is_valid_name, perm_text};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
@@ -106,17 +106,16 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
                 write_queue_nums: args.write_queues.unwrap_or(args.queues).into(),
                 ..TopicConfig::new(&args.topic, i32::from(args.queues), perm)
             };
-            let update = match args.broker {
-                Some(_) => OrderConfUpdate::Merge,
-                None => OrderConfUpdate::Replace,
-            };
-            admin
-                .apply_topic(&masters, &config, None, update)
-                .await
-                .into_result()?;
-            for address in &masters {
-                say!("create topic to {address} success.");
+            // A broker that is down keeps its entry, or keys would move to other queues.
+            let report = admin
+                .apply_topic(&masters, &config, None, OrderConfUpdate::Merge)
+                .await;
+            for (address, result) in masters.iter().zip(&report.brokers) {
+                if result.is_ok() {
+                    say!("create topic to {address} success.");
+                }
             }
+            report.into_result()?;
             Ok(())
         }
         TopicCommand::List(args) => {
@@ -182,7 +181,8 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
             admin
                 .delete_topic(masters.values(), &args.topic, args.cluster.as_deref())
                 .await
-                .into_result()?;
+                .into_result()
+                .context("some servers may still have the topic; repeat the command")?;
             say!("delete topic [{}] success.", args.topic);
             Ok(())
         }

@@ -101,7 +101,7 @@ struct BackupAgentStatus {
     conflict: bool,
     /// Where the backups are.
     url: String,
-    /// [`backup::BackupSummary::copied`] of the last attempt.
+    /// [`backup::BackupCreateOutcome::copied`] of the last attempt.
     copied: Option<u64>,
     /// When the last attempt began.
     began: Option<Instant>,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::{BackupRepository, BackupSourceStore, BackupSummary, NamedBackup, RestorePoint};
+use backup::{BackupCreateOutcome, BackupRepository, BackupSourceStore, NamedBackup, RestorePoint};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use operator_core::names;
@@ -277,7 +277,7 @@ impl BackupListEntry {
 }
 
 /// Prints a line for a new backup, and with `always` also if nothing has changed.
-fn report(created: &BackupSummary, always: bool) {
+fn report(created: &BackupCreateOutcome, always: bool) {
     if let Some(missed) = &created.missed {
         eprintln!(
             "warning: the broker deleted {} of its log before they were saved; make backups more often than it deletes \

@@ -19,7 +19,7 @@ use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 
 use crate::state::ConfiguredBrokerRole;
 use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LocalPodAddresses, LoopbackNetwork};
-use crate::state::secrets::{self, SecretMap};
+use crate::state::secrets::{self, KubeSecretsByName};
 
 /// The default of Kubernetes.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -126,7 +126,7 @@ struct LocalPodWithAddress<'a> {
 /// Makes the plan and gives new pods an address. `directory` is the cluster's directory.
 pub(crate) fn plan(
     objects: &DesiredKubeObjects,
-    secrets: &SecretMap,
+    secrets: &KubeSecretsByName,
     addresses: &mut LocalPodAddresses,
     directory: &Path,
 ) -> Result<LocalClusterPlan> {
@@ -313,7 +313,7 @@ fn make_pod(
     pod: &LocalPodWithAddress<'_>,
     placed: &[LocalPodWithAddress<'_>],
     objects: &DesiredKubeObjects,
-    secrets: &SecretMap,
+    secrets: &KubeSecretsByName,
     addresses: &LocalPodAddresses,
     directory: &Path,
     name_servers: &[SocketAddr],
@@ -462,7 +462,7 @@ fn probe_port(container: &Container) -> &str {
 fn environment(
     pod: &LocalPodWithAddress<'_>,
     wanted: &[EnvVar],
-    secrets: &SecretMap,
+    secrets: &KubeSecretsByName,
 ) -> BTreeMap<String, String> {
     let namespace = pod.set.metadata.namespace.clone().unwrap_or_default();
     let mut env = BTreeMap::new();
@@ -525,7 +525,7 @@ fn mounts(
     pod: &LocalPodWithAddress<'_>,
     spec: &PodSpec,
     container: &Container,
-    secrets: &SecretMap,
+    secrets: &KubeSecretsByName,
     directory: &Path,
 ) -> Result<BTreeMap<String, PathBuf>> {
     let claims: Vec<&str> = pod
@@ -658,7 +658,7 @@ mod tests {
         let manifest = manifest::parse(&text, None).unwrap();
         plan(
             &manifest.objects,
-            &SecretMap::new(),
+            &KubeSecretsByName::new(),
             &mut LocalPodAddresses::new(network),
             Path::new("/x/demo"),
         )

@@ -15,7 +15,7 @@ use operator_executor::metadata::{
 
 use crate::client::admin;
 use crate::manifest::ManifestMetadataResources;
-use crate::state::secrets::SecretMap;
+use crate::state::secrets::KubeSecretsByName;
 
 impl ManifestMetadataResources {
     /// Creates them on all masters, or changes them. The error names the first one that a broker
@@ -24,7 +24,7 @@ impl ManifestMetadataResources {
     pub(crate) async fn apply(
         &self,
         name_servers: &str,
-        secrets: &SecretMap,
+        secrets: &KubeSecretsByName,
         cluster: &ValidatedClusterSpec,
         gone: &BTreeSet<String>,
     ) -> Result<()> {

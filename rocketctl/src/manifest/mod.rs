@@ -19,7 +19,7 @@ use operator_core::validate::{
 use serde_json::Value;
 
 pub(crate) use self::metadata::ManifestMetadataResources;
-use crate::state::secrets::{self, SecretMap};
+use crate::state::secrets::{self, KubeSecretsByName};
 
 /// The largest file. etcd would not accept a larger object either.
 const MAX_FILE: u64 = 1_500_000;
@@ -35,7 +35,7 @@ pub(crate) struct ClusterManifest {
     /// Topics, consumer groups and users of the same file.
     pub(crate) topics: ManifestMetadataResources,
     /// Secrets of the same file.
-    pub(crate) secrets: SecretMap,
+    pub(crate) secrets: KubeSecretsByName,
     /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist
     /// nevertheless.
     foreign_objects: Vec<String>,
@@ -162,7 +162,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     }
 
     validate_against_crd(&value, old)?;
-    let (mut declared, mut secrets) = (Vec::new(), SecretMap::new());
+    let (mut declared, mut secrets) = (Vec::new(), KubeSecretsByName::new());
     for mut object in others {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
         if kind == "Secret" {

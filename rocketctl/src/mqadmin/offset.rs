@@ -9,7 +9,11 @@ use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::{MqadminCommand, MqadminCommandContext, ROUTE_OF, TOPIC, required, value};
 
 const GROUP: super::MqadminOptionSpec = required('g', "group", "Consumer group");
-const FORCE: super::MqadminOptionSpec = value('f', "force", "false: only back, never forward");
+const FORCE: super::MqadminOptionSpec = value(
+    'f',
+    "force",
+    "false: only back, unless brokers have useServerSideResetOffset (the default)",
+);
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::query(

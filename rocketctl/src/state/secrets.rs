@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Secrets by name. It has no `Debug`, so that it gets into no log.
-pub(crate) type SecretMap = BTreeMap<String, SecretData>;
+pub(crate) type KubeSecretsByName = BTreeMap<String, SecretData>;
 
 /// The directory of a Secret. `cluster` is the directory of the cluster.
 pub(crate) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
@@ -54,8 +54,8 @@ pub(crate) fn parse_secret(object: Value) -> Result<(String, SecretData), String
 
 struct LocalSecretStore<'a> {
     cluster: &'a Path,
-    given: &'a SecretMap,
-    all: SecretMap,
+    given: &'a KubeSecretsByName,
+    all: KubeSecretsByName,
     /// Otherwise nothing is written.
     stores: bool,
 }
@@ -166,7 +166,7 @@ impl LocalSecretStore<'_> {
         cluster: &ValidatedClusterSpec,
         users: &BTreeMap<String, String>,
         now: i64,
-    ) -> Result<SecretMap> {
+    ) -> Result<KubeSecretsByName> {
         if cluster.security.authentication.is_some() {
             let check = |name: &str, data: &SecretData| {
                 security::check_user(data).map_err(|why| unusable(name, &why))
@@ -212,11 +212,11 @@ fn unusable(name: &str, why: &dyn std::fmt::Display) -> anyhow::Error {
 pub(crate) fn prepare(
     directory: &Path,
     cluster: &ValidatedClusterSpec,
-    given: &SecretMap,
+    given: &KubeSecretsByName,
     users: &BTreeMap<String, String>,
     now: i64,
     stores: bool,
-) -> Result<SecretMap> {
+) -> Result<KubeSecretsByName> {
     let store = LocalSecretStore {
         cluster: directory,
         given,
@@ -388,7 +388,7 @@ mod tests {
             prepare(
                 directory.path(),
                 &cluster,
-                &SecretMap::new(),
+                &KubeSecretsByName::new(),
                 &BTreeMap::new(),
                 now,
                 true,
@@ -399,7 +399,7 @@ mod tests {
         let (first, later, last) = (at(0), at(200 * DAY), at(300 * DAY));
         assert!(first == later && later != last);
         let authority =
-            |all: &SecretMap| all["demo-rocketmq-tls"][security::CA_CERTIFICATE].clone();
+            |all: &KubeSecretsByName| all["demo-rocketmq-tls"][security::CA_CERTIFICATE].clone();
         assert_eq!(authority(&first), authority(&last));
     }
 
@@ -411,7 +411,7 @@ mod tests {
                 "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {{mode: single-master, security: {{authentication: {{}}, tls: {tls}}}}}\n"
             );
             let cluster = crate::manifest::parse(&manifest, None).unwrap().cluster;
-            let (given, users) = (SecretMap::new(), BTreeMap::new());
+            let (given, users) = (KubeSecretsByName::new(), BTreeMap::new());
             super::prepare(directory.path(), &cluster, &given, &users, 0, false).map(drop)
         };
         check("{}").unwrap();

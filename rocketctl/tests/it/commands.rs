@@ -1,6 +1,8 @@
 //! Commands for topics, messages, consumer groups and dead letters, against two masters.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::Stdio;
 
 use harness::eventually_blocking;
 use serde_json::{Value, json};
@@ -68,6 +70,12 @@ fn an_ordered_topic_gets_its_order_conf() {
         field(1, "address")
     ));
     expect(3, 5);
+    c.ok("mqadmin updateOrderConf -t fifo -m put -v down:3");
+    c.ok("topic create fifo --order -q 3");
+    assert!(
+        c.ok("mqadmin updateOrderConf -t fifo -m get")
+            .contains(":3;down:3")
+    );
     c.0.fails(1, &words("mqadmin updateOrderConf -t orders -m get"));
 }
 
@@ -95,6 +103,37 @@ fn messages_are_delayed_or_kept_in_one_queue() {
 }
 
 #[test]
+fn a_message_group_does_not_move_to_another_broker() {
+    let c = TwoMasters::start();
+    c.ok("topic create orders -q 2 --order");
+    let mut producer =
+        c.0.command(&words("send -t orders --message-group order-17"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+    let mut input = producer.stdin.take().unwrap();
+    let mut output = BufReader::new(producer.stdout.take().unwrap()).lines();
+    writeln!(input, "first").unwrap();
+    let sent = output.next().unwrap().unwrap();
+    let brokers = c.json("cluster list");
+    let owner = brokers
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|broker| sent.contains(broker["brokerName"].as_str().unwrap()))
+        .unwrap();
+    c.ok(&format!(
+        "broker config brokerPermission=4 -b {}",
+        owner["address"].as_str().unwrap()
+    ));
+    writeln!(input, "second").unwrap();
+    drop(input);
+    assert!(!producer.wait().unwrap().success());
+    assert_eq!(c.0.bodies("orders"), ["first"]);
+}
+
+#[test]
 fn a_group_is_listed_diagnosed_and_reset() {
     let c = TwoMasters::start();
     c.ok("send -t orders -m x -c 10");
@@ -119,19 +158,17 @@ fn a_group_is_listed_diagnosed_and_reset() {
     let shown = c.ok("consumer describe billing");
     assert!(shown.contains("Problem: No member is connected"), "{shown}");
     c.0.fails(1, &words("consumer describe nobody"));
-    c.0.fails(
-        1,
-        &words("consumer reset nobody -t orders --to latest --execute"),
-    );
+    c.0.fails(1, &words("consumer reset nobody -t orders --to latest"));
 }
 
 #[test]
 fn dead_letters_are_listed_and_resent() {
     let c = TwoMasters::start();
+    c.0.fails(1, &words("dead-letter list billing"));
+    c.ok("consume -t orders -g billing --from-first");
     assert_eq!(c.json("dead-letter list billing"), json!([]));
     c.create_topic("%DLQ%billing");
     c.create_topic("%RETRY%billing");
-    c.ok("consume -t orders -g billing --from-first");
     let first = c.json("send -t %DLQ%billing -m first -p RETRY_TOPIC=orders");
     c.ok("send -t %DLQ%billing -m second -p RETRY_TOPIC=orders");
     eventually_blocking("both, the newest first", || {

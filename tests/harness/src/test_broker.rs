@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
+use config::broker::BrokerRole;
 use store::{Clock, Disk, RealDisk, SystemClock};
 use tempfile::TempDir;
 
 use crate::client::RecordingClient;
 use crate::clock::AdjustableClock;
+use crate::wait::eventually;
 
 /// A broker with small files and free ports.
 pub fn small_config(store: &Path) -> BrokerConfig {
@@ -29,7 +31,24 @@ pub fn small_config(store: &Path) -> BrokerConfig {
     }
 }
 
+/// Starts a broker, and waits until an asynchronous master serves.
 pub async fn start_broker(config: BrokerConfig) -> Arc<Broker> {
+    let broker = spawn_broker(config).await;
+    wait_until_master(&broker).await;
+    broker
+}
+
+/// A master with name servers first asks for its slaves. A synchronous one may wait for them
+/// without limit, so its test decides what to wait for.
+async fn wait_until_master(broker: &Broker) {
+    let node = &broker.state.node;
+    if node.settings.raw.broker_role == BrokerRole::AsyncMaster {
+        eventually("the master serves", async || node.is_master()).await;
+    }
+}
+
+/// Starts a broker, which may not serve yet.
+pub async fn spawn_broker(config: BrokerConfig) -> Arc<Broker> {
     Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap()
@@ -140,6 +159,7 @@ impl<'a> TestBrokerBuilder<'a> {
         let broker = Broker::start_on_disk(settings, self.clock, self.disk)
             .await
             .unwrap();
+        wait_until_master(&broker).await;
         TestBroker {
             admin: RecordingClient::of(&broker),
             broker,

@@ -197,7 +197,7 @@ impl MetadataChangeBatch {
 
 /// A point in time for [`MetadataCommitter::wait_committed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MetadataCommitPoint {
+pub struct MetadataCommitEra {
     /// Incremented each time the outcome of changes becomes unknown.
     pub era: u64,
 }
@@ -239,14 +239,14 @@ pub trait MetadataCommitter: Send + Sync {
     fn propose(&self, changes: MetadataChangeBatch) -> Result<(), MetadataCommitError>;
 
     /// The current point in time, for [`MetadataCommitter::wait_committed`].
-    fn current_version(&self) -> MetadataCommitPoint;
+    fn current_version(&self) -> MetadataCommitEra;
 
     /// Whether all changes so far are durable, and no outcome has become unknown since then.
-    fn is_committed(&self, since: MetadataCommitPoint) -> bool;
+    fn is_committed(&self, since: MetadataCommitEra) -> bool;
 
     /// Waits until all changes so far are durable. Fails if the outcome of one has become unknown
     /// since then.
-    fn wait_committed(&self, since: MetadataCommitPoint) -> MetadataCommitFuture<'_>;
+    fn wait_committed(&self, since: MetadataCommitEra) -> MetadataCommitFuture<'_>;
 }
 
 /// For a broker that decides alone: a change is durable when its file is written.
@@ -272,17 +272,17 @@ impl MetadataCommitter for LocalMetadataCommitter {
         Ok(())
     }
 
-    fn current_version(&self) -> MetadataCommitPoint {
-        MetadataCommitPoint { era: 0 }
+    fn current_version(&self) -> MetadataCommitEra {
+        MetadataCommitEra { era: 0 }
     }
 
-    fn is_committed(&self, _since: MetadataCommitPoint) -> bool {
+    fn is_committed(&self, _since: MetadataCommitEra) -> bool {
         self.0.is_idle()
     }
 
     /// If a file cannot be written, the response is delayed only for a short time. The saver logs
     /// the error and tries again.
-    fn wait_committed(&self, _since: MetadataCommitPoint) -> MetadataCommitFuture<'_> {
+    fn wait_committed(&self, _since: MetadataCommitEra) -> MetadataCommitFuture<'_> {
         Box::pin(async {
             if !self.0.is_idle() {
                 let saver = Arc::clone(&self.0);

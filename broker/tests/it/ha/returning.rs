@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::ReplicaRole;
-use harness::{eventually, name_server, start_broker};
+use harness::{eventually, name_server, spawn_broker};
 use namesrv::NameServer;
 use protocol::response_code::SUCCESS;
 use protocol::{RemotingCommand, request_code};
@@ -44,8 +44,8 @@ fn lose_power(directory: &Path, earlier: &Path) {
 }
 
 async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
-    let master = start_broker(with(names, master(dir, "SYNC_MASTER"))).await;
-    let slave = start_broker(with(names, slave(dir, 1))).await;
+    let master = spawn_broker(with(names, master(dir, "SYNC_MASTER"))).await;
+    let slave = spawn_broker(with(names, slave(dir, 1))).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
     eventually("the slave follows", async || {
@@ -69,7 +69,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     master.shutdown().await;
     copy_directory(&directory, &earlier);
     let config = with(&names, self::master(dir.path(), "SYNC_MASTER"));
-    let master = start_broker(config.clone()).await;
+    let master = spawn_broker(config.clone()).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
     eventually("the slave follows", async || {
@@ -84,7 +84,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     master.shutdown().await;
     lose_power(&directory, &earlier);
 
-    let master = start_broker(config).await;
+    let master = spawn_broker(config).await;
     assert!(master.state.store.written() < end || master.state.node.is_master());
     eventually("the master serves", async || master.state.node.is_master()).await;
     assert_eq!(master.state.store.written(), end);
@@ -132,7 +132,7 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     eventually("the slave has the tables", async || has_tables(&slave)).await;
     master.shutdown().await;
     std::fs::remove_dir_all(dir.path().join("master")).unwrap();
-    let master = start_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
+    let master = spawn_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     assert_eq!(master.state.store.written(), end);
     assert!(has_tables(&master), "the tables did not come back");
@@ -172,7 +172,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     copy_directory(&directory, &earlier);
     lose_power(&directory, &earlier);
     let config = with(&names, self::master(dir.path(), "SYNC_MASTER"));
-    let master = start_broker(config.clone()).await;
+    let master = spawn_broker(config.clone()).await;
     eventually("it says why it waits", async || {
         let reason = master.ready().unwrap_err();
         reason.contains("waiting for a slave")
@@ -185,7 +185,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     );
     // A restart in between must not make the log look complete.
     master.shutdown().await;
-    let master = start_broker(config.clone()).await;
+    let master = spawn_broker(config.clone()).await;
     eventually("its patience ends again", async || gave_up(&master)).await;
     assert_eq!(
         master.state.node.role.current().role,
@@ -193,7 +193,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
         "an orderly restart forgot what may be missing"
     );
     // The slave comes back, but it has none of the missing messages.
-    let slave = start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    let slave = spawn_broker(with(&names, self::slave(dir.path(), 1))).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     slave.shutdown().await;
     master.shutdown().await;
@@ -203,7 +203,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
         master_catch_up_go_on: true,
         ..config
     };
-    let master = start_broker(config).await;
+    let master = spawn_broker(config).await;
     eventually("told to go on it does", async || {
         master.state.node.is_master()
     })
@@ -216,12 +216,12 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
 async fn a_new_group_has_nothing_to_ask_for() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let slave = start_broker(with(&names, slave(dir.path(), 1))).await;
+    let slave = spawn_broker(with(&names, slave(dir.path(), 1))).await;
     let config = BrokerConfig {
         master_catch_up_timeout_ms: 600_000,
         ..with(&names, master(dir.path(), "SYNC_MASTER"))
     };
-    let master = start_broker(config).await;
+    let master = spawn_broker(config).await;
     eventually("the master serves", async || master.ready().is_ok()).await;
     points_at(&slave, &master);
     eventually("the slave follows", async || {
@@ -243,7 +243,7 @@ async fn a_master_that_was_restarted_is_not_alone_when_it_serves() {
     let (master, slave) = pair(&names, dir.path()).await;
     TestClient::of(&master).sent("before", SUCCESS).await;
     master.shutdown().await;
-    let master = start_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
+    let master = spawn_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     let client = TestClient::of(&master);
     client.sent("after", SUCCESS).await;
@@ -272,8 +272,8 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let config = with(&names, self::master(dir.path(), "ASYNC_MASTER"));
-    let master = start_broker(config.clone()).await;
-    let slave = start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    let master = spawn_broker(config.clone()).await;
+    let slave = spawn_broker(with(&names, self::slave(dir.path(), 1))).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
     TestClient::of(&master).sent("x", SUCCESS).await;
@@ -291,12 +291,12 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
 
     commits(&slave, 50);
     slave.shutdown().await;
-    let slave = start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    let slave = spawn_broker(with(&names, self::slave(dir.path(), 1))).await;
     eventually("the slave is registered", async || {
         slave.ready().is_ok() || slave.state.node.registrar.state().registered() == 1
     })
     .await;
-    let master = start_broker(config).await;
+    let master = spawn_broker(config).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     assert!(
         stand_at(&master, 50),
@@ -326,8 +326,8 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start_broker(self::master(dir.path(), "ASYNC_MASTER")).await;
-    let slave = start_broker(BrokerConfig {
+    let master = spawn_broker(self::master(dir.path(), "ASYNC_MASTER")).await;
+    let slave = spawn_broker(BrokerConfig {
         slave_sync_interval_ms: 20,
         ..self::slave(dir.path(), 1)
     })

@@ -13,7 +13,7 @@ use super::messages::{find, read};
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{PRODUCER, encoded, route, stats};
-use crate::cache::{CachedAdminClient, LIST_TTL};
+use crate::cache::{AdminResponseCacheReader, LIST_TTL};
 use crate::pages::messages::MessageSearchResults;
 use crate::pages::{Pagination, topics};
 
@@ -38,7 +38,7 @@ struct DeadLetterGroupRow {
 }
 
 async fn sums(
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     names: &BTreeSet<String>,
     topic: String,
 ) -> Option<topics::TopicTotals> {
@@ -153,7 +153,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: ConsoleMutationReq
 /// `place`: topic, broker, queue and offset, separated by slashes.
 async fn resend_one(
     visit: &ConsoleRequestContext,
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     group: &str,
     place: &str,
     for_all: bool,

@@ -14,7 +14,7 @@ use super::locale::DisplayLocale;
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
-use crate::cache::{CachedAdminClient, DETAIL_TTL, LIST_TTL};
+use crate::cache::{AdminResponseCacheReader, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
@@ -67,7 +67,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
 }
 
 async fn page(
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     name: &str,
 ) -> Result<groups::ConsumerGroupDetailPage, ConsolePageError> {
     check_name(name)?;

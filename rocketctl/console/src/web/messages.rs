@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::mutation::ConsoleMutationRequest;
 use super::request_context::{ConsolePageError, ConsoleRequestContext, internal_error};
 use super::topics::route;
-use crate::cache::{CachedAdminClient, LIST_TTL, SEARCHES};
+use crate::cache::{AdminResponseCacheReader, LIST_TTL, SEARCHES};
 use crate::pages::messages::{
     self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, MessageTrack, STREAMING_LIMITS,
 };
@@ -266,7 +266,7 @@ type MessageUrlParams = Path<(String, String, i32, i64)>;
 /// The message at a place in a queue.
 pub(super) async fn read(
     visit: &ConsoleRequestContext,
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     (topic, broker, queue, offset): &(String, String, i32, i64),
 ) -> Result<(TopicRouteData, MessageExt), ConsolePageError> {
     let route = route(cache, topic).await?;

@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::check_name;
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
-use crate::cache::{CachedAdminClient, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
+use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::{TopicKind, topics};
 
 /// The producer group of test messages.
@@ -25,7 +25,7 @@ const MAX_QUEUES: i32 = 1024;
 
 /// The statistics of a topic, by broker name.
 pub(super) async fn stats(
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     route: &TopicRouteData,
     topic: &str,
     fresh: std::time::Duration,
@@ -99,7 +99,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
 
 /// The route of a topic, or the page that says why there is none.
 pub(super) async fn route(
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     topic: &str,
 ) -> Result<TopicRouteData, ConsolePageError> {
     check_name(topic)?;
@@ -117,7 +117,7 @@ pub(super) async fn route(
 
 async fn page(
     visit: &ConsoleRequestContext,
-    cache: &CachedAdminClient,
+    cache: &AdminResponseCacheReader,
     name: &str,
 ) -> Result<topics::TopicDetailPage, ConsolePageError> {
     let route = route(cache, name).await?;

@@ -28,7 +28,7 @@ use remoting::RemotingClient;
 use super::LocalClusterSupervisor;
 use crate::local::plan::{self as local_plan, LocalPod, ServerKind};
 use crate::manifest::ClusterManifest;
-use crate::state::secrets::{self, LocalClusterCredentials, SecretMap};
+use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentials};
 use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
 /// Time until the next reconcile, unless a pod changes before.
@@ -41,7 +41,7 @@ const CURRENT_REVISION: &str = "current";
 /// Users and TLS change in steps, so that the servers reach each other at any time.
 struct SecurityRolloutStep {
     settings: SecuritySettings,
-    secrets: SecretMap,
+    secrets: KubeSecretsByName,
     admin: Arc<dyn ClusterAdmin>,
 }
 
@@ -281,7 +281,11 @@ impl LocalClusterSupervisor {
 
     /// Starts and stops pods as the objects say, and restarts none. Returns whether the objects or
     /// the set of pods have changed.
-    async fn apply_objects(&mut self, plan: &ReconcilePlan, secrets: &SecretMap) -> Result<bool> {
+    async fn apply_objects(
+        &mut self,
+        plan: &ReconcilePlan,
+        secrets: &KubeSecretsByName,
+    ) -> Result<bool> {
         let (directory, broker) = (&self.directory, &plan.cluster.broker);
         let mut addresses = self.addresses()?;
         let local = local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
@@ -359,7 +363,7 @@ impl LocalClusterSupervisor {
         step: &SecurityRolloutStep,
     ) -> Result<()> {
         // Without access control brokers have no users, whatever Secrets are in the file.
-        let no_secrets = SecretMap::new();
+        let no_secrets = KubeSecretsByName::new();
         let (secrets, gone) = match manifest.cluster.security.authentication {
             Some(_) => {
                 let in_use =
