@@ -14,7 +14,7 @@ use broker_core::ack::{PendingSendAckTable, SendResponseEncoder};
 use broker_core::config_file::ConfigFileWriter;
 use broker_core::delay::delivery::{DueMessageDeliverer, DueMessageDestination};
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
-use broker_core::delay::timers::{TimerMessageService, TimerSettings};
+use broker_core::delay::timers::{PeerTimerProgress, TimerMessageService, TimerSettings};
 use broker_core::metadata::committer::{LocalMetadataCommitter, MetadataCommitter};
 use broker_core::metadata::offset::ConsumerOffsetManager;
 use broker_core::metadata::request_mode::MessageRequestModeManager;
@@ -28,6 +28,7 @@ use broker_core::node::stats::BrokerStatsManager;
 use broker_core::node::store_config::store_config;
 use broker_core::node::{BrokerLifecyclePhase, BrokerNode, BrokerNodeParts};
 use broker_core::state::BrokerMetadata;
+use broker_core::state_log::{StateLog, StateRecordError};
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
 use parking_lot::Mutex;
@@ -48,8 +49,9 @@ use crate::ha::{self, HaService, metadata_sync};
 use crate::http::HealthProbeState;
 use crate::master_services::MasterOnlyServices;
 use crate::messaging::compaction::CompactionService;
-use crate::messaging::{group_commit, pull};
+use crate::messaging::{group_commit, pull, transaction_check};
 use crate::processor::{self, Authorizer, RequestDispatcher};
+use crate::state_log::StateLogService;
 use crate::{dledger, gateway, registration};
 
 /// The VIP channel port is the main port minus this.
@@ -90,6 +92,9 @@ pub enum BrokerStartError {
     /// A file below `config` cannot be read.
     #[error(transparent)]
     ConfigFile(#[from] config_file::ConfigFileError),
+    /// The log has state records of a newer version.
+    #[error(transparent)]
+    StateLog(#[from] StateRecordError),
     /// The dledger member cannot start.
     #[error("the member of the dledger group cannot start")]
     Group(#[source] io::Error),
@@ -140,6 +145,7 @@ pub struct Broker {
     duties: MasterOnlyServices,
     acting_master: Arc<ActingMaster>,
     compaction: Arc<CompactionService>,
+    state_log: Arc<StateLogService>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
 }
@@ -236,6 +242,7 @@ impl Broker {
             acting_master: Arc::new(ActingMaster::new(&state, duties.clone())),
             duties,
             compaction: Arc::new(CompactionService::new(&state)),
+            state_log: Arc::new(StateLogService::new(&state)),
             tasks: Mutex::default(),
             threads: Mutex::default(),
             state,
@@ -268,6 +275,7 @@ impl Broker {
                 .map_err(BrokerStartError::Group)?;
             let _ = broker.context.group.set(group);
         }
+        broker.state_log.start().map_err(BrokerStartError::Thread)?;
         broker.add_missing_users(migrated);
         broker.serve_clients(listeners);
         broker.spawn_duties();
@@ -341,7 +349,9 @@ impl Broker {
             };
             !state.schedule.has_pending_in(&log)
                 && state.timers.can_release(log.clone())
+                && transaction_check::can_release(&state, &log)
                 && compaction.can_release(&log)
+                && state.state_log.can_release(&log)
         }));
         let (weak, ha) = (Arc::downgrade(&self.state), Arc::downgrade(&self.ha));
         store.on_watermark(Box::new(move |marks| {
@@ -420,12 +430,8 @@ impl Broker {
         let state = &self.state;
         let mut roles = state.node.role.subscribe();
         let first = roles.borrow_and_update().role;
-        state
-            .metadata
-            .offsets
-            .set_role(first == ReplicaRole::Master);
         if first == ReplicaRole::Master {
-            state.correct_offsets();
+            state.prepare_to_lead();
             let started = self.duties.start(&DueMessageDestination::OwnLog);
             started.map_err(BrokerStartError::Thread)?;
         }
@@ -433,8 +439,7 @@ impl Broker {
         self.acting_master
             .start()
             .map_err(BrokerStartError::Thread)?;
-        let (broker, stop) = (Arc::clone(&self.state), self.stop.clone());
-        let duties = self.duties.clone();
+        let (stop, duties) = (self.stop.clone(), self.duties.clone());
         let mut played = first;
         self.spawn(async move {
             loop {
@@ -446,10 +451,6 @@ impl Broker {
                 // A slave whose master has another address now, or none.
                 if std::mem::replace(&mut played, role) == role && role == ReplicaRole::Slave {
                     continue;
-                }
-                broker.metadata.offsets.set_role(role == ReplicaRole::Master);
-                if role != ReplicaRole::Master {
-                    broker.metadata.offsets.cancel_correction();
                 }
                 let duties = duties.clone();
                 // `stop` waits for threads, so call it on a thread that may block.
@@ -490,7 +491,7 @@ impl Broker {
         self.spawn(async move {
             let mut tick = tokio::time::interval(TICK);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-            let (mut offsets_saved, mut clients_expired) = (Instant::now(), Instant::now());
+            let mut clients_expired = Instant::now();
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,
@@ -511,13 +512,6 @@ impl Broker {
                     let replicated = broker.replicas.replicated_position();
                     broker.acks.release_held(confirm, replicated, before);
                 }
-                let every = Duration::from_millis(
-                    u64::try_from(config.flush_consumer_offset_interval).unwrap_or(0),
-                );
-                if now - offsets_saved >= every {
-                    offsets_saved = now;
-                    broker.metadata.offsets.persist(&broker.metadata.saver);
-                }
                 if now - clients_expired >= EXPIRE_CLIENTS_INTERVAL {
                     clients_expired = now;
                     processor::client_manage::expire_clients(&broker);
@@ -536,6 +530,7 @@ impl Broker {
         if self.context.group.get().is_some() {
             let context = Arc::clone(&self.context);
             let handed = tokio::task::spawn_blocking(move || {
+                context.state.state_log.tick();
                 if let Some(group) = context.group.get() {
                     group.retire();
                 }
@@ -545,6 +540,8 @@ impl Broker {
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
+        let state_log = Arc::clone(&state.state_log);
+        let _ = tokio::task::spawn_blocking(move || state_log.tick()).await;
         self.ha.drained(state, drain).await;
         state.node.enter(BrokerLifecyclePhase::Stopped);
         state.acks.give_up_replicated();
@@ -574,6 +571,7 @@ impl Broker {
         }
         timers.stop();
         self.ha.stop();
+        self.state_log.stop();
         if let Some(group) = self.context.group.get() {
             group.stop();
         }
@@ -672,17 +670,26 @@ fn build(
     if let Some(tables) = &tables {
         tables.begin_with(topics.rows(), groups.rows(), users.rows());
     }
-    let request_modes =
-        MessageRequestModeManager::load(file("messageRequestMode.json"), Arc::clone(&saver))?;
-    let offsets = ConsumerOffsetManager::load_of_two(
+    let request_modes = Arc::new(MessageRequestModeManager::load(
+        file("messageRequestMode.json"),
+        Arc::clone(&saver),
+    )?);
+    let offsets = Arc::new(ConsumerOffsetManager::load_of_two(
         &settings.root.join("config"),
         raw.enable_lmq,
         Arc::clone(&clock),
-    )?;
+    )?);
+    let state_log = Arc::new(StateLog::new(
+        Arc::clone(&store),
+        Arc::clone(&offsets),
+        Arc::clone(&request_modes),
+        Arc::clone(&clock),
+        SocketAddr::new(settings.advertised, listen_address.port()),
+    ));
     let levels = DelayLevels::new(settings.delay_levels.clone());
     let delivery = || {
         let (store, topics) = (Arc::clone(&store), Arc::clone(&topics));
-        DueMessageDeliverer::new(store, topics, Arc::clone(&stats))
+        DueMessageDeliverer::new(store, topics, Arc::clone(&stats), Arc::clone(&state_log))
     };
     let schedule = ScheduleMessageService::load(
         file("delayOffset.json"),
@@ -732,11 +739,39 @@ fn build(
         node,
         store,
         metadata,
+        state_log,
         acks,
         Arc::new(schedule),
         Arc::new(timers),
     );
+    load_state_log(&state)?;
     Ok((Arc::new(state), pending))
+}
+
+/// Replaces the state from the files by that of the log, if it has one.
+fn load_state_log(state: &BrokerState) -> Result<(), StateRecordError> {
+    let (schedule, timers) = (
+        Arc::downgrade(&state.schedule),
+        Arc::downgrade(&state.timers),
+    );
+    state.state_log.on_progress(Box::new(move |progress| {
+        if let Some(schedule) = schedule.upgrade() {
+            schedule.apply_logged(&progress.levels);
+        }
+        if let (Some(timers), Some(progress)) = (timers.upgrade(), progress.timers) {
+            timers.apply_peer_progress(PeerTimerProgress::logged(progress));
+        }
+    }));
+    match state.state_log.catch_up() {
+        Err(error @ StateRecordError::NewerVersion(_)) => return Err(error),
+        Err(error) => tracing::error!(%error, "offsets and progress are read from their files"),
+        Ok(()) => {}
+    }
+    if !state.state_log.is_attached() {
+        // From now on the file says which snapshots are newer than it.
+        state.metadata.offsets.persist(&state.metadata.saver);
+    }
+    Ok(())
 }
 
 /// The bound ports for clients.

@@ -22,6 +22,7 @@ mod gateway;
 pub mod ha;
 mod master_services;
 pub mod registration;
+mod state_log;
 
 pub use broker::{Broker, BrokerStartError};
 pub use broker_core::node::settings::BrokerSettings;

@@ -1,6 +1,7 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
 use broker_core::metadata::committer::{MetadataCommitError, MetadataCommitUnknown};
+use broker_core::state::DurabilityError;
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::PutError;
 
@@ -88,5 +89,14 @@ impl From<MetadataCommitError> for RequestError {
 impl From<MetadataCommitUnknown> for RequestError {
     fn from(doubt: MetadataCommitUnknown) -> Self {
         Self::system_error(doubt.to_string())
+    }
+}
+
+/// A change that this broker shows, but that a crash or an election may take back.
+impl From<DurabilityError> for RequestError {
+    fn from(error: DurabilityError) -> Self {
+        Self::system_error(format!(
+            "the change is made, but may still be lost: {error}"
+        ))
     }
 }

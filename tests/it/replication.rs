@@ -121,7 +121,7 @@ impl MasterSlavePair {
     /// Waits until the slave has everything, and checks that both have the acknowledged messages.
     async fn assert_replicated(&self, acknowledged: &AckedMessages) {
         eventually("the slave has everything", async || {
-            self.master.state.store.written() == self.slave.state.store.written()
+            harness::settled_log_end(&self.master) == self.slave.state.store.written()
                 && self.slave.state.store.confirm_offset() == self.slave.state.store.written()
         })
         .await;

@@ -16,6 +16,7 @@ pub mod node;
 pub mod pop;
 pub mod replication;
 pub mod state;
+pub mod state_log;
 pub mod transaction;
 
 #[cfg(any(test, fuzzing))]

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use config::broker::BrokerConfig;
+use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
-use store::{CommitLogWatermarks, MessageStore};
+use store::{CommitLogWatermarks, MessageStore, PutError};
 use tokio::sync::Semaphore;
 
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
@@ -25,7 +25,7 @@ use crate::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown, Metad
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::subscription::SubscriptionGroupManager;
-use crate::metadata::topic::TopicConfigManager;
+use crate::metadata::topic::{TopicConfigManager, needs_settings};
 use crate::metadata::users::UserManager;
 use crate::node::role::ReplicaRole;
 use crate::node::store_config::store_config;
@@ -35,6 +35,7 @@ use crate::replication::acting_state::ActingMasterState;
 use crate::replication::ha_client::HaClientState;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
+use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
 
 /// Limit of concurrent reads from disk for pulls. It keeps a disk busy and leaves enough for other
@@ -49,6 +50,19 @@ const MAX_BLOCKING_WAITING: usize = 10_000;
 const MAX_REQUEST_BYTES_IN_FLIGHT: usize = 64 * 1024 * 1024;
 /// If a message of the broker itself is not written within this time, storing it has failed.
 const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reports of slaves wake no blocked thread, so it looks at them in this interval.
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Why a record of the broker is not known to be as safe as an acknowledged message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DurabilityError {
+    /// The log refused the record.
+    #[error(transparent)]
+    Refused(#[from] PutError),
+    /// The record is in this broker's log, and may still be lost with it.
+    #[error("the disk or the other brokers of the group did not confirm it in time")]
+    Unconfirmed,
+}
 
 /// The state that the parts of a broker share: data and handles.
 pub struct BrokerState {
@@ -58,6 +72,8 @@ pub struct BrokerState {
     pub store: Arc<MessageStore>,
     /// Topics, groups and offsets.
     pub metadata: BrokerMetadata,
+    /// Makes offsets, progress and deletions durable, and replicates them.
+    pub state_log: Arc<StateLog>,
     /// Connected clients.
     pub clients: ClientManagers,
     /// Sends whose responses wait for the log.
@@ -102,9 +118,9 @@ pub struct BrokerMetadata {
     /// Consumer groups' settings.
     pub groups: SubscriptionGroupManager,
     /// Consumer offsets.
-    pub offsets: ConsumerOffsetManager,
+    pub offsets: Arc<ConsumerOffsetManager>,
     /// Which groups consume with pops.
-    pub request_modes: MessageRequestModeManager,
+    pub request_modes: Arc<MessageRequestModeManager>,
     /// Users of 5.3 and their permissions.
     pub users: Arc<UserManager>,
     /// Decides changes of topics, groups and users.
@@ -227,6 +243,7 @@ impl BrokerState {
         node: BrokerNode,
         store: Arc<MessageStore>,
         metadata: BrokerMetadata,
+        state_log: Arc<StateLog>,
         acks: PendingSendAckTable,
         schedule: Arc<ScheduleMessageService>,
         timers: Arc<TimerMessageService>,
@@ -237,6 +254,7 @@ impl BrokerState {
             node,
             store,
             metadata,
+            state_log,
             clients: ClientManagers::default(),
             acks,
             held: PullRequestHoldService::default(),
@@ -274,24 +292,86 @@ impl BrokerState {
     }
 
     /// Deletes the other data of a topic that was removed from the table: leases, offsets,
-    /// statistics, queues.
-    pub fn purge_topic(&self, topic: &str) -> Result<(), store::StoreError> {
+    /// statistics, queues, waiting messages. `entry_end` is where the Raft entry ends that deletes
+    /// it, in a dledger group. Blocks.
+    pub fn purge_topic(
+        &self,
+        topic: &str,
+        entry_end: Option<u64>,
+    ) -> Result<(), store::StoreError> {
         self.leases
             .remove_queues(|group, popped, id| id.source.topic(group, popped) == topic);
-        self.metadata.offsets.remove_topic(topic);
-        // After a crash, the old offsets would skip messages of a new topic with this name.
+        let deleted = self.state_log.delete_topic(topic, entry_end);
+        // Apache's broker would skip messages of a new topic with the old offsets.
         self.metadata.offsets.persist(&self.metadata.saver);
         self.node.stats.remove_topic(topic);
-        self.store.delete_topic(topic)
+        deleted
     }
 
     /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
-    pub fn purge_group(&self, group: &str, offsets: bool) {
-        if offsets {
-            self.metadata.offsets.remove_group(group);
-            self.metadata.offsets.persist(&self.metadata.saver);
-        }
+    pub fn purge_group(&self, group: &str, offsets: bool, entry_end: Option<u64>) {
+        self.state_log.delete_group(group, offsets, entry_end);
+        self.metadata.offsets.persist(&self.metadata.saver);
         self.node.stats.remove_group(group);
+    }
+
+    /// Runs an administrative change of offsets, request modes or deletions, and waits until its
+    /// record is as safe as a send. A synchronous master without a slave does not wait for one,
+    /// because consumption goes on without it. On a slave the change stays local. Blocks.
+    pub fn change_state<T, E: From<DurabilityError>>(
+        &self,
+        change: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let (era, is_master) = (self.acks.epoch(), self.node.is_master());
+        let result = change()?;
+        if is_master {
+            self.state_log.flush().map_err(DurabilityError::from)?;
+            self.wait_durable(self.store.appended(), era)?;
+        }
+        Ok(result)
+    }
+
+    /// How durable a record that ends here must be before its response, and the response code.
+    /// `no_wait` is the message property `WAIT=false`.
+    #[inline]
+    pub fn ack_level(&self, config: &BrokerConfig, no_wait: bool, end: u64) -> (SendAckLevel, i32) {
+        if self.node.settings.dledger.is_some() {
+            // In a dledger group, `Confirmed` means committed: stored as durably as the group
+            // promises.
+            return (SendAckLevel::Confirmed, response_code::SUCCESS);
+        }
+        let flushed = config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
+        let local = if flushed {
+            SendAckLevel::Flushed
+        } else {
+            SendAckLevel::Confirmed
+        };
+        if config.broker_role != BrokerRole::SyncMaster || no_wait {
+            return (local, response_code::SUCCESS);
+        }
+        // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
+        // without waiting, and the response says so.
+        if !self.replicas.may_wait(config, end) {
+            return (local, response_code::SLAVE_NOT_AVAILABLE);
+        }
+        let level = if flushed {
+            SendAckLevel::FlushedReplicated
+        } else {
+            SendAckLevel::Replicated
+        };
+        (level, response_code::SUCCESS)
+    }
+
+    /// Blocks until the log up to `end` is as safe as an acknowledged send. Returns the response
+    /// code of such a send: success, or SLAVE_NOT_AVAILABLE. `era` is
+    /// [`PendingSendAckTable::epoch`] from before the append.
+    pub fn wait_durable(&self, end: u64, era: u64) -> Result<i32, DurabilityError> {
+        let (level, code) = self.ack_level(&self.node.config(), false, end);
+        self.store.drive();
+        let is_safe = self.wait_for_log(era, REPLICATION_POLL_INTERVAL, || {
+            self.reached(level) >= end
+        });
+        is_safe.then_some(code).ok_or(DurabilityError::Unconfirmed)
     }
 
     /// Changes the configuration in memory.
@@ -380,6 +460,7 @@ impl BrokerState {
     /// waiting sends with "outcome unknown".
     pub fn mark_pending_unknown(&self) {
         self.acks.begin_epoch();
+        self.state_log.end_writing();
         self.schedule.roll_back();
         self.half_messages.invalidate();
         self.leases.invalidate();
@@ -391,49 +472,54 @@ impl BrokerState {
     /// came from elsewhere.
     pub fn topics_without_settings(&self) -> Vec<String> {
         let table = self.metadata.topics.table();
-        self.store
-            .topics_except(|topic| table.get(topic).is_some() || store::is_light_queue(topic))
+        self.store.topics_except(|topic| {
+            let was_deleted = self.state_log.is_deleted(topic, 0);
+            table.get(topic).is_some() || !needs_settings(topic) || was_deleted
+        })
     }
 
-    /// Corrects offsets that are beyond the end of their queues; otherwise consumers and delay
-    /// levels would skip the next messages. Call this before the broker accepts messages as a
-    /// master.
-    pub fn correct_offsets(&self) {
-        self.store.record_promotion();
-        self.schedule.correct_offsets();
-        self.timers.correct_offset();
-        self.metadata
-            .offsets
-            .correct(|topic, queue_id| self.store.cached_end_offset(topic, queue_id));
+    /// Applies the rest of the state log and begins to write it. Corrects offsets that are beyond
+    /// the end of their queues; otherwise consumers and delay levels would skip the next messages.
+    /// Call this before the broker accepts messages as a master.
+    pub fn prepare_to_lead(&self) {
+        self.state_log.begin_writing(|| {
+            self.store.record_promotion();
+            self.schedule.correct_offsets();
+            self.timers.correct_offset();
+            self.metadata
+                .offsets
+                .correct(|topic, queue_id| self.store.cached_end_offset(topic, queue_id));
+            self.schedule.delivery_progress()
+        });
     }
 
     /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the
     /// store has failed, or if the outcome has become unknown since `era`.
     pub fn wait_written(&self, end: u64, era: u64) -> bool {
-        if self.store.confirm_offset() >= end {
+        self.wait_for_log(era, INNER_PUT_TIMEOUT, || {
+            self.store.confirm_offset() >= end
+        })
+    }
+
+    /// The same for any condition. It is checked when a watermark moves, and every `interval`.
+    fn wait_for_log(&self, era: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
+        if is_reached() {
             return era == self.acks.epoch();
         }
         let deadline = Instant::now() + INNER_PUT_TIMEOUT;
         self.written.waiting.fetch_add(1, Ordering::SeqCst);
         let mut guard = self.written.lock.lock();
-        let reached = loop {
-            if self.store.confirm_offset() >= end {
-                break true;
-            }
-            if self.store.poisoned().is_some()
-                || self.acks.epoch() != era
-                || self
-                    .written
-                    .moved
-                    .wait_until(&mut guard, deadline)
-                    .timed_out()
-            {
-                break self.store.confirm_offset() >= end;
-            }
-        };
+        while !is_reached()
+            && self.store.poisoned().is_none()
+            && self.acks.epoch() == era
+            && Instant::now() < deadline
+        {
+            let until = deadline.min(Instant::now() + interval);
+            self.written.moved.wait_until(&mut guard, until);
+        }
         drop(guard);
         self.written.waiting.fetch_sub(1, Ordering::SeqCst);
-        reached && era == self.acks.epoch()
+        is_reached() && era == self.acks.epoch()
     }
 
     /// Called when a watermark has moved. Sends the responses that were waiting for it, on this

@@ -127,18 +127,25 @@ impl HalfMessageTableLoader {
 
     /// Adds the content of an op message. Call this in the order of the op queue.
     pub fn op(&mut self, offset: i64, fate: HalfMessageState) {
-        self.fates.set(offset, fate);
+        // A commit that meets a check may be appended before the copy that the check makes.
+        if self.fates.get(offset) != HalfMessageState::Finished {
+            self.fates.set(offset, fate);
+        }
     }
 
     /// Finishes the open messages of this range, because a slave has sent them to another master.
     /// So a late commit here does not deliver them a second time. Call this after all op messages.
-    pub fn finish_escaped(&mut self, range: Range<i64>) {
-        let end = range.end.min(self.begin.half);
+    /// Returns their offsets.
+    pub fn finish_escaped(&mut self, range: Range<i64>) -> Vec<i64> {
+        let end = range.end.min(self.fates.end);
         let mut next = range.start.max(self.fates.first);
+        let mut finished = Vec::new();
         while let Some(offset) = self.fates.next_open(next, end) {
             self.fates.set(offset, HalfMessageState::Finished);
+            finished.push(offset);
             next = offset + 1;
         }
+        finished
     }
 }
 
@@ -207,6 +214,8 @@ struct HalfMessageTableInner {
     /// `half`.
     marks: VecDeque<(i64, i64)>,
     committed: TransactionOffsets,
+    /// Retention waits for the open messages before this position of the log.
+    expiring: Option<u64>,
 }
 
 impl HalfMessageTableInner {
@@ -235,9 +244,9 @@ pub struct HalfMessageTable {
     table: Mutex<HalfMessageTableInner>,
     /// Notified when the table was read or cleared.
     changed: Condvar,
-    /// Offsets at which a slave has sent the open messages to another master, while this master was
-    /// away.
-    elsewhere: Mutex<Range<i64>>,
+    /// Offsets at which a slave has sent the open messages to another master, while the master was
+    /// away. The slave keeps them until the master is back, the master until it has logged them.
+    escaped: Mutex<Vec<Range<i64>>>,
 }
 
 impl HalfMessageTable {
@@ -275,17 +284,32 @@ impl HalfMessageTable {
 
     /// Notes that a slave has sent the open messages of this range to another master.
     pub fn record_escaped(&self, range: Range<i64>) {
-        let mut known = self.elsewhere.lock();
-        *known = if known.is_empty() {
-            range
-        } else {
-            known.start.min(range.start)..known.end.max(range.end)
-        };
+        let mut escaped = self.escaped.lock();
+        match escaped.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => escaped.push(range),
+        }
     }
 
-    /// The range of [`Self::record_escaped`].
-    pub fn escaped_range(&self) -> Range<i64> {
-        self.elsewhere.lock().clone()
+    /// The ranges of [`Self::record_escaped`].
+    pub fn escaped(&self) -> Vec<Range<i64>> {
+        self.escaped.lock().clone()
+    }
+
+    /// Forgets them, because the master has taken them over.
+    pub fn forget_escaped(&self) {
+        self.escaped.lock().clear();
+    }
+
+    /// Asks that open messages before this position are copied to the end of the log.
+    pub fn request_release(&self, position: u64) {
+        self.table.lock().expiring = Some(position);
+        self.changed.notify_all();
+    }
+
+    /// Takes the position of [`Self::request_release`].
+    pub fn take_release_request(&self) -> Option<u64> {
+        self.table.lock().expiring.take()
     }
 
     /// Whether the table has been read.
@@ -301,12 +325,13 @@ impl HalfMessageTable {
         table.known
     }
 
-    /// Waits until the table is cleared, or `stopped` is set and [`Self::wake`] was called, or the
-    /// time is over.
+    /// Waits until the table is cleared, a release is requested, `stopped` is set and
+    /// [`Self::wake`] was called, or the time is over.
     pub fn wait_invalidated(&self, stopped: &AtomicBool, timeout: Duration) {
         let mut table = self.table.lock();
-        let goes_on =
-            |table: &mut HalfMessageTableInner| table.known && !stopped.load(Ordering::SeqCst);
+        let goes_on = |table: &mut HalfMessageTableInner| {
+            table.known && table.expiring.is_none() && !stopped.load(Ordering::SeqCst)
+        };
         self.changed.wait_while_for(&mut table, goes_on, timeout);
     }
 
@@ -535,7 +560,7 @@ mod tests {
         let era = table.invalidate();
         let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 13, op: 0 }, END);
         reading.op(11, HalfMessageState::Moved);
-        reading.finish_escaped(table.escaped_range());
+        assert_eq!(reading.finish_escaped(table.escaped()[0].clone()), [10, 12]);
         assert!(table.replace(reading, era));
         assert_eq!(
             table.finish(half(10), END),
@@ -547,6 +572,20 @@ mod tests {
             FinishHalfMessageOutcome::Already
         );
         assert_eq!(table.open(0, 15, 9), [13, 14]);
+    }
+
+    #[test]
+    fn a_commit_counts_although_the_op_of_a_check_follows_it() {
+        let table = HalfMessageTable::default();
+        let era = table.invalidate();
+        let mut reading = HalfMessageTableLoader::new(TransactionOffsets::default(), END);
+        reading.op(0, HalfMessageState::Finished);
+        reading.op(0, HalfMessageState::Moved);
+        assert!(table.replace(reading, era));
+        assert_eq!(
+            table.finish(copy(1, 0), END),
+            FinishHalfMessageOutcome::Already
+        );
     }
 
     #[test]

@@ -413,19 +413,20 @@ impl ReplicatedMetadata {
             if let Some(changes) = self.read(index)? {
                 self.ledger.lock().apply_committed(index, &changes);
                 self.progress.send_modify(|p| p.applied = index);
-                gone.extend(changes.deleted_topics);
-                left.extend(changes.deleted_groups);
+                let end = self.store.entry_end(index).ok().flatten();
+                gone.extend(changes.deleted_topics.into_iter().map(|topic| (topic, end)));
+                left.extend(changes.deleted_groups.into_iter().map(|group| (group, end)));
             }
         }
         self.restore(broker);
         let agreed = self.committed_tables();
         // A topic that was created again keeps its queues; its messages show where they begin.
-        for topic in gone.iter().filter(|t| !agreed.has_topic(t)) {
-            broker.purge_topic(topic).map_err(|e| e.to_string())?;
+        for (topic, end) in gone.iter().filter(|(topic, _)| !agreed.has_topic(topic)) {
+            broker.purge_topic(topic, *end).map_err(|e| e.to_string())?;
         }
-        for group in left {
+        for (group, end) in left {
             if !agreed.has_group(&group.name) {
-                broker.purge_group(&group.name, group.offsets);
+                broker.purge_group(&group.name, group.offsets, end);
             }
         }
         Ok(())
@@ -631,7 +632,7 @@ impl MetadataApplier {
             let Some(changes) = tables.read(entry.index)? else {
                 break;
             };
-            if !changes.deleted_topics.is_empty() {
+            if !changes.deleted_topics.is_empty() || !changes.deleted_groups.is_empty() {
                 self.publish(broker, &mut behind, last);
                 if !tables.wait_dispatched(entry.end) {
                     return Ok(());
@@ -641,7 +642,7 @@ impl MetadataApplier {
                     // topic was created again and keeps its queue, as in `replay`.
                     let forgotten = match tables.store.topic_has_records_from(topic, entry.end) {
                         Ok(true) => Ok(()),
-                        Ok(false) => broker.purge_topic(topic),
+                        Ok(false) => broker.purge_topic(topic, Some(entry.end)),
                         Err(error) => Err(error),
                     };
                     if let Err(error) = forgotten {
@@ -652,7 +653,7 @@ impl MetadataApplier {
                 tables.refuse(&changes.deleted_topics, false);
             }
             for group in &changes.deleted_groups {
-                broker.purge_group(&group.name, group.offsets);
+                broker.purge_group(&group.name, group.offsets, Some(entry.end));
             }
             let topics = changes.whole || changes.touches_topics();
             let groups = changes.whole || changes.touches_groups();

@@ -820,6 +820,8 @@ impl RaftDriver {
         }
         if let Some((_, told)) = &mut self.leads {
             *told = false;
+            // It opens again when all that was appended is committed, and so part of the state.
+            self.store.close_gate();
             self.become_master();
             return Ok(());
         }
@@ -860,7 +862,7 @@ impl RaftDriver {
             return;
         };
         self.leads = Some((term, true));
-        broker.correct_offsets();
+        broker.prepare_to_lead();
         broker.node.role.set(role::ReplicaRoleState {
             role: role::ReplicaRole::Master,
             broker_id: 0,
@@ -870,8 +872,8 @@ impl RaftDriver {
         });
     }
 
-    /// A follower copies consumer offsets from the leader's main address, which the leader sends in
-    /// its greeting.
+    /// A follower sends offsets that were committed to it to the leader's main address, which the
+    /// leader sends in its greeting.
     fn update_master_address(&self) {
         let Some(broker) = self.broker.upgrade() else {
             return;

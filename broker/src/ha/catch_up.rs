@@ -1,6 +1,7 @@
 //! A master that starts asks its slaves what they have before it serves. It copies back the end of
 //! the log that it lost in a power cut, and the progress of consumers and of waiting messages on a
-//! slave meanwhile. Until then it is not master and not registered.
+//! slave meanwhile. Until then it is not master and not registered. A master that was frozen for so
+//! long that a slave may have acted for it does the same.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,10 +20,12 @@ use tokio::time::{Instant, sleep};
 use super::divergence::{self, CommitLogComparison, RemoteCommitLog, blocking};
 use super::peer::{self, HaPeerInfo};
 use super::protocol::HaStreamStart;
-use super::{HaContext, InSyncPolicy, slave};
+use super::{HaContext, InSyncPolicy, TICK, slave};
 
 /// Content of the file `unsettled` if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
+/// A busy machine may stop a process for shorter times than this.
+const MIN_LEASE: Duration = Duration::from_secs(3);
 /// Pause between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(300);
 /// Limit of the wait for slaves if the master has lost nothing, or is not a synchronous one.
@@ -116,7 +119,7 @@ fn may_serve(round: &CatchUpPollResult, lost: bool, empty: bool, sync: bool) -> 
     }
 }
 
-/// Asks the slaves until this broker may serve, then makes it master.
+/// Makes this broker master at its start, and again after it was frozen.
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw;
@@ -124,10 +127,41 @@ pub(super) async fn run(node: &HaContext) {
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
     }
-    let (lost, empty) = (
-        may_have_lost(config, &broker.store),
-        is_empty(&broker.store),
-    );
+    become_master(node, role.clone(), may_have_lost(config, &broker.store)).await;
+    loop {
+        while broker.state_log.renew_lease(lease(&broker.node.config())) {
+            sleep(TICK).await;
+        }
+        tracing::warn!("this master was frozen: asking its slaves what they have done meanwhile");
+        broker.node.allow_slaves(false);
+        broker.node.role.set(undecided(role.clone()));
+        broker.mark_pending_unknown();
+        become_master(node, role.clone(), false).await;
+    }
+}
+
+/// The role of a master that has not asked its slaves yet.
+pub(super) fn undecided(role: ReplicaRoleState) -> ReplicaRoleState {
+    ReplicaRoleState {
+        role: ReplicaRole::Undecided,
+        broker_id: -1,
+        ..role
+    }
+}
+
+/// How long a master may be frozen before a slave may act for it; `None` if none does.
+fn lease(config: &BrokerConfig) -> Option<Duration> {
+    let timeout = u64::try_from(config.broker_not_active_timeout_millis).unwrap_or(0);
+    (config.enable_slave_acting_master && config.enable_remote_escape)
+        .then(|| Duration::from_millis(timeout).max(MIN_LEASE))
+}
+
+/// Asks the slaves until this broker may serve, then makes it master. `lost`: acknowledged messages
+/// may be missing.
+async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
+    let broker = &node.broker;
+    let config = &broker.node.settings.raw;
+    let empty = is_empty(&broker.store);
     let volume_lost = is_volume_lost(config, &broker.store);
     // Whether the metadata of a slave was copied back.
     let mut tables = false;
@@ -174,12 +208,12 @@ pub(super) async fn run(node: &HaContext) {
         if settled
             && lost
             && !tables
-            && let Some((address, _)) = &round.furthest
+            && let Some((address, info)) = &round.furthest
         {
             match crate::ha::metadata_sync::recover_metadata(
                 broker,
                 &node.client,
-                address,
+                (address, info),
                 volume_lost,
             )
             .await
@@ -220,7 +254,7 @@ pub(super) async fn run(node: &HaContext) {
     if role.sync && !native.is_empty() {
         // These slaves are up and know this address. When one of them follows, no send is answered
         // SLAVE_NOT_AVAILABLE.
-        broker.node.allow_slaves();
+        broker.node.allow_slaves(true);
         let following = "waiting for a slave to connect";
         broker.node.set_catch_up_reason(Some(following.to_owned()));
         for slave in &native {
@@ -237,7 +271,9 @@ pub(super) async fn run(node: &HaContext) {
     broker.node.set_catch_up_reason(None);
     let _ = fs::remove_file(marker_path(config));
     tracing::info!(end = broker.store.written(), "serving as master");
-    broker.correct_offsets();
+    broker.prepare_to_lead();
+    // Slaves give up their own progress as soon as they see this role.
+    broker.state_log.tick();
     broker.node.role.set(role);
 }
 

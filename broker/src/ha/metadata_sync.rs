@@ -1,12 +1,16 @@
 //! A slave's copies of its master's metadata, and its knowledge whether the master answers.
 //!
-//! As upstream's `SlaveSynchronize`, a slave asks its master in intervals for topics (21), groups
-//! (201), consumer offsets (43), delay offsets (45) and request modes (402), and a master of ours
-//! also for users. It asks for topics at once when the log contains a message of an unknown topic.
-//! In a dledger group topics and groups are entries of the log
-//! ([`broker_core::metadata::committer`]), so a follower asks only for the rest. This has a thread
-//! of its own, separate from replication. All requests use one connection to the master's main
-//! port; when it closes, the slave knows at once that its master is gone.
+//! As upstream's `SlaveSynchronize`, a slave asks its master in intervals for topics (21) and
+//! groups (201), and a master of ours also for users. It asks for topics at once when the log
+//! contains a message of an unknown topic. In a dledger group these are entries of the log
+//! ([`broker_core::metadata::committer`]).
+//!
+//! Consumer offsets (43), delay offsets (45), timers (60) and request modes (402) are asked for
+//! only if the master does not log them ([`broker_core::state_log`]): one of Apache's, or an older
+//! one.
+//!
+//! This has a thread of its own, separate from replication. All requests use one connection to the
+//! master's main port; when it closes, the slave knows at once that its master is gone.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,7 +34,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::ha::peer;
+use crate::ha::peer::{self, HaPeerInfo};
 use crate::messaging::transaction_check::GROUP as TRANSACTION_GROUP;
 
 /// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind
@@ -63,6 +67,8 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit of the wait of a starting master for the offsets of its slaves.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
+/// How long a round waits until this log has what the master's had at its beginning.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this many failed rounds the slave asks the name servers again for its master.
 const FAILURES_BEFORE_LOOKUP: u32 = 3;
 /// Limit of offsets that are sent to the master in one round; the rest follows in the next round.
@@ -250,13 +256,15 @@ impl SlaveSynchronizer {
 
     /// Refuses to copy from a master that is not serving yet: it may have lost its metadata, and
     /// copies it back from this slave. Also refuses a master whose log does not fit this one.
-    async fn may_copy(&self, master: &str) -> Result<(), String> {
+    /// Returns what a master of ours says about itself.
+    async fn may_copy(&self, master: &str) -> Result<Option<HaPeerInfo>, String> {
         let broker = &self.broker;
-        if broker.node.settings.raw.enable_dleger_commit_log {
-            return Ok(());
-        }
-        if crate::ha::is_undecided(&self.client, master).await {
+        let info = peer::fetch_peer_info(&self.client, master).await?;
+        if info.as_ref().is_some_and(HaPeerInfo::is_undecided) {
             return Err(format!("{master} does not serve as master yet"));
+        }
+        if broker.node.settings.raw.enable_dleger_commit_log {
+            return Ok(info);
         }
         let holds = broker.store.written() > broker.store.min_phy_offset();
         let until = Instant::now() + COMPARISON_TIMEOUT;
@@ -267,24 +275,30 @@ impl SlaveSynchronizer {
             Some(true) => Err(format!(
                 "the log of {master} has nothing in common with this slave's log"
             )),
-            _ => Ok(()),
+            _ => Ok(info),
         }
     }
 
     async fn round(&mut self, master: &str, tables: bool) -> Result<(), String> {
-        self.may_copy(master).await?;
+        let state_log_end = self.broker.state_log.end_offset();
+        let info = self.may_copy(master).await?;
         if tables && !self.broker.metadata.agreement.is_shared() {
             self.absent.clear();
             self.topics(master).await?;
             self.groups(master).await?;
             self.users(master).await?;
         }
-        self.offsets(master).await?;
-        self.delays(master).await?;
-        if tables {
-            self.request_modes(master).await?;
+        let follows_log = match info.filter(HaPeerInfo::logs_state) {
+            Some(info) => self.follow_state_log(master, &info).await?,
+            None => false,
+        };
+        if !follows_log {
+            self.poll_state(master, state_log_end, tables).await?;
         }
         let broker = &self.broker;
+        if !broker.acting.is_acting() {
+            broker.half_messages.forget_escaped();
+        }
         let connection = self.client.connection(master).await;
         broker.copies.set_master_connection(connection.ok());
         broker.copies.record_sync(broker.node.clock.now_ms());
@@ -337,20 +351,72 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    async fn offsets(&mut self, master: &str) -> Result<(), String> {
-        let body = offsets_of(&self.client, master).await?;
-        self.broker
-            .metadata
-            .offsets
-            .sync_from_master(self.seen.as_ref(), &body);
-        let seen = self.seen.insert(body.offset_table);
-        push_commits_to_master(&self.broker, &self.client, master, seen).await
+    /// Lets the state follow from the log, like the master's, and hands back what was committed
+    /// here. Returns false if this log began behind the master's newest snapshot.
+    async fn follow_state_log(&mut self, master: &str, info: &HaPeerInfo) -> Result<bool, String> {
+        let broker = Arc::clone(&self.broker);
+        (self.seen, self.delays) = (None, None);
+        // A master that is still starting has not logged what it took from this slave.
+        let is_starting = info.broker_id != 0;
+        let offsets = &broker.metadata.offsets;
+        if is_starting || broker.state_log.is_attached() && !offsets.has_commits_for_master() {
+            return Ok(true);
+        }
+        // An older part of the log may lack what the master took from this slave, or a reset that
+        // ends a commit.
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        while broker.store.confirm_offset() < info.confirmed {
+            if Instant::now() >= until {
+                return Ok(true);
+            }
+            tokio::time::sleep(COMPARISON_PAUSE).await;
+        }
+        if !broker.state_log.attach() {
+            return Ok(false);
+        }
+        push_commits_to_master(&broker, &self.client, master, &mut OffsetTable::new()).await?;
+        Ok(true)
+    }
+
+    /// Copies offsets, progress and request modes from a master that does not log them.
+    async fn poll_state(
+        &mut self,
+        master: &str,
+        state_log_end: i64,
+        tables: bool,
+    ) -> Result<(), String> {
+        let broker = Arc::clone(&self.broker);
+        let offsets = offsets_of(&self.client, master).await?;
+        let delays = delays_of(&self.client, master).await?;
+        let timers = fetch_timer_progress(&broker, &self.client, master, true).await;
+        let modes = if tables {
+            fetch_request_modes(&self.client, master).await?
+        } else {
+            None
+        };
+        broker.state_log.detach(state_log_end, || {
+            let metadata = &broker.metadata;
+            metadata
+                .offsets
+                .sync_from_master(self.seen.as_ref(), &offsets);
+            self.seen = Some(offsets.offset_table);
+            self.copy_delays(delays);
+            if let Some(timers) = timers {
+                broker.timers.apply_peer_progress(timers);
+            }
+            if let Some(modes) = modes {
+                metadata.request_modes.sync_from_master(modes);
+            }
+        });
+        match &mut self.seen {
+            Some(seen) => push_commits_to_master(&broker, &self.client, master, seen).await,
+            None => Ok(()),
+        }
     }
 
     /// The offsets are used only when the log of this slave contains the delivered messages.
     /// Otherwise these would be lost together with the master.
-    async fn delays(&mut self, master: &str) -> Result<(), String> {
-        let told = delays_of(&self.client, master).await?;
+    fn copy_delays(&mut self, told: Option<(u64, DelayOffsetSerializeWrapper)>) {
         let confirmed = self.broker.store.confirm_offset();
         let holds = |delays: &(u64, _)| delays.0 <= confirmed;
         if let Some((_, body)) = self.delays.take_if(|delays| holds(delays)) {
@@ -365,17 +431,6 @@ impl SlaveSynchronizer {
             // can be used.
             told => self.delays = self.delays.take().or(told),
         }
-        if let Some(heard) = fetch_timer_progress(&self.broker, &self.client, master, true).await {
-            self.broker.timers.apply_peer_progress(heard);
-        }
-        Ok(())
-    }
-
-    async fn request_modes(&self, master: &str) -> Result<(), String> {
-        if let Some(body) = fetch_request_modes(&self.client, master).await? {
-            self.broker.metadata.request_modes.sync_from_master(body);
-        }
-        Ok(())
     }
 }
 
@@ -485,6 +540,7 @@ pub(crate) async fn recover_offsets(
     client: &RemotingClient,
     slaves: &[String],
 ) {
+    broker.state_log.tick();
     let mut tables = Vec::new();
     for response in fetch_progress(broker, client, slaves).await {
         let SlaveDeliveryProgress {
@@ -526,7 +582,7 @@ fn merge_offsets(broker: &BrokerState, tables: &[ConsumerOffsetSerializeWrapper]
     let offsets = &broker.metadata.offsets;
     let half = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
     let before = half().unwrap_or(0);
-    offsets.recover_from_slaves(tables);
+    offsets.recover_from_slaves(tables, broker.state_log.is_attached());
     let after = half().unwrap_or(0);
     if after > before {
         broker.half_messages.record_escaped(before..after);
@@ -540,6 +596,10 @@ pub(crate) async fn merge_slave_progress(
     client: &RemotingClient,
     slaves: &[String],
 ) {
+    // What this slave delivers from now on is in no log.
+    broker
+        .state_log
+        .detach(broker.state_log.end_offset(), || {});
     for response in fetch_progress(broker, client, slaves).await {
         if let Some(timers) = response.timers {
             broker.timers.apply_peer_progress(timers);
@@ -571,10 +631,10 @@ pub(crate) async fn merge_slave_progress(
 
 /// Copies the metadata of a slave back to a master that may have lost it. It is on disk when
 /// this returns. `whole`: the master's volume was lost.
-pub(crate) async fn recover_metadata(
+pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
-    slave: &str,
+    (slave, info): (&str, &HaPeerInfo),
     whole: bool,
 ) -> Result<(), String> {
     let topics = admin(client).topic_configs(slave).await;
@@ -598,6 +658,13 @@ pub(crate) async fn recover_metadata(
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");
         }
     }
+    broker.state_log.tick();
+    if whole && !info.logs_state() {
+        // The state records in the slave's log are older than its tables.
+        broker
+            .state_log
+            .detach(broker.state_log.end_offset(), || {});
+    }
     merge_offsets(broker, &[offsets]);
     if let Some((_, delays)) = delays {
         broker.schedule.recover_from_slave(delays);
@@ -605,7 +672,7 @@ pub(crate) async fn recover_metadata(
     if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await {
         broker.timers.apply_peer_progress(timers);
     }
-    if let Some(modes) = modes.filter(|_| whole) {
+    if let Some(modes) = modes.filter(|_| whole && !broker.state_log.is_attached()) {
         broker.metadata.request_modes.sync_from_master(modes);
     }
     broker.metadata.offsets.persist(&broker.metadata.saver);

@@ -205,11 +205,7 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> Repli
         return role;
     }
     catch_up::write_marker(config, store);
-    ReplicaRoleState {
-        role: ReplicaRole::Undecided,
-        broker_id: -1,
-        ..role
-    }
+    catch_up::undecided(role)
 }
 
 /// The replication port. It is bound before the store is opened.
@@ -305,9 +301,4 @@ pub(crate) fn start(
         })?;
     *ha.thread.lock() = Some(thread);
     Ok(())
-}
-/// Whether this address belongs to one of our brokers that does not know yet whether it may serve.
-pub(crate) async fn is_undecided(client: &RemotingClient, address: &str) -> bool {
-    let info = peer::fetch_peer_info(client, address).await;
-    info.is_ok_and(|info| info.is_some_and(|info| info.is_undecided()))
 }

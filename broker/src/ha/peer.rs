@@ -3,6 +3,7 @@
 //!
 //! A stock broker answers REQUEST_CODE_NOT_SUPPORTED, and this is how we recognise it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ pub(crate) const HA_FOLLOW: i32 = 21_003;
 
 /// Feature bit: the broker begins the stream exactly where it is asked to, and compares logs.
 const FEATURE_EXACT_START: u64 = 1;
+/// Feature bit: offsets and delivery progress of the broker follow from its log at the moment.
+const FEATURE_STATE_LOG: u64 = 2;
 /// Limit of ranges in one request for checksums, and of bytes in one range.
 pub(super) const MAX_RANGES: usize = 64;
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
@@ -64,11 +67,16 @@ impl HaPeerInfo {
         // look longer than it is.
         let (confirmed, written) = (store.confirm_offset(), store.written());
         Self {
-            features: FEATURE_EXACT_START,
+            features: if broker.state_log.is_attached() {
+                FEATURE_EXACT_START | FEATURE_STATE_LOG
+            } else {
+                FEATURE_EXACT_START
+            },
             cluster_name: broker.node.settings.raw.broker_cluster_name.clone(),
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
             role: match role.role {
+                ReplicaRole::Master if broker.state_log.has_lease_expired() => "UNDECIDED",
                 ReplicaRole::Master => "MASTER",
                 ReplicaRole::Slave => "SLAVE",
                 ReplicaRole::Undecided if broker.node.accepts_slaves() => "MASTER",
@@ -86,6 +94,10 @@ impl HaPeerInfo {
 
     pub(super) fn is_undecided(&self) -> bool {
         self.role == "UNDECIDED"
+    }
+
+    pub(super) fn logs_state(&self) -> bool {
+        self.features & FEATURE_STATE_LOG != 0
     }
 
     pub(super) fn is_slave(&self) -> bool {
@@ -158,7 +170,8 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
 }
 
 /// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its
-/// response its progress does not change any more.
+/// response its progress does not change any more. The response of one of our slaves lists the half
+/// messages that it has sent to other masters.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
@@ -167,10 +180,13 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
         .with_ext(MASTER_ADDRESS, broker.node.address());
     let problem = match client.invoke(slave, request, END_ACTING_TIMEOUT).await {
         // An older version of our broker does not know this request, and does not act either.
-        Ok(response)
-            if response.is_success()
-                || response.code == response_code::REQUEST_CODE_NOT_SUPPORTED =>
-        {
+        Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => return,
+        Ok(response) if response.is_success() => {
+            let escaped: Vec<Range<i64>> =
+                serde_json::from_slice(&response.body).unwrap_or_default();
+            for range in escaped {
+                broker.half_messages.record_escaped(range);
+            }
             return;
         }
         Ok(response) => response.remark.unwrap_or_default(),
@@ -210,7 +226,10 @@ pub(crate) fn exchange_ha_info(
                     now.master.ha_address = Some(master.to_owned());
                 }
             });
-            done
+            match &broker.half_messages.escaped()[..] {
+                [] => done,
+                escaped => done.json_body(&escaped),
+            }
         }
         (None, ReplicaRole::Master) => done
             .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())

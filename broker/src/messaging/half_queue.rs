@@ -82,6 +82,7 @@ impl MessageAppender<'_> {
         let real_topic = match decision {
             TransactionDecision::Commit => {
                 let topic = self.table.get(half.topic);
+                let topic = topic.filter(|_| !is_of_deleted_topic(broker, half));
                 Some(topic.ok_or_else(|| RequestError::topic_absent(half.topic))?)
             }
             TransactionDecision::Rollback | TransactionDecision::Unknown => None,
@@ -109,9 +110,25 @@ impl MessageAppender<'_> {
     /// reports a missing slave: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is
     /// not the master.
     fn ended(&self, no_wait: bool, end: u64) -> EndedTransaction {
-        let (level, _) = self.level(no_wait, end);
+        let (level, _) = self.broker.ack_level(self.config, no_wait, end);
         EndedTransaction { end, level }
     }
+}
+
+/// Whether the topic was deleted after this half message was stored. There may be a new one.
+pub(super) fn is_of_deleted_topic(broker: &BrokerState, half: &HalfMessage<'_>) -> bool {
+    broker
+        .state_log
+        .is_deleted(half.topic, half.record.physical_offset)
+}
+
+/// Appends the op messages that finish a half message, without a message for its topic.
+pub(super) fn discard(broker: &BrokerState, half: &HalfMessage<'_>) -> Result<(), PutError> {
+    let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
+    let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
+    let mut messages = Vec::new();
+    ops.push(&mut messages, broker, &op_topic);
+    append_inner(broker, &messages).map(drop)
 }
 
 fn count(counter: &AtomicU64) {

@@ -282,12 +282,10 @@ fn run(
     out: &mut BytesMut,
     may_wait: bool,
 ) -> PullAttemptOutcome {
-    if let Some(target) =
-        broker
-            .metadata
-            .offsets
-            .take_reset(&job.group, job.topic.name(), job.queue.queue_id())
-    {
+    let offsets = &broker.metadata.offsets;
+    let reset = offsets.take_reset(&job.group, job.topic.name(), job.queue.queue_id());
+    // A consumer that has started after the reset is at its target already.
+    if let Some(target) = reset.filter(|target| *target != job.request().offset) {
         let (min_offset, max_offset) = (job.queue.min_offset(), job.queue.max_offset());
         PullResponseDraft::begin(out, &job).finish(&response(
             &job,

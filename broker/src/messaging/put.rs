@@ -16,7 +16,7 @@ use broker_core::metadata::topic::{
     perm,
 };
 use broker_core::metadata::{committer, topic};
-use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
+use config::broker::BrokerConfig;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{batch_messages, push_property, set_property};
@@ -496,7 +496,7 @@ impl<'a> MessageAppender<'a> {
         no_wait: bool,
         appended: AppendResult,
     ) -> AppendedMessage<'a> {
-        let (level, code) = self.level(no_wait, appended.end);
+        let (level, code) = self.broker.ack_level(self.config, no_wait, appended.end);
         AppendedMessage {
             topic,
             queue_id,
@@ -505,35 +505,6 @@ impl<'a> MessageAppender<'a> {
             code,
             ticket: None,
         }
-    }
-
-    /// How durable the message must be before its response, and the response code of that answer.
-    pub(crate) fn level(&self, no_wait: bool, end: u64) -> (SendAckLevel, i32) {
-        if self.broker.node.settings.dledger.is_some() {
-            // In a dledger group, `Confirmed` means committed: stored as durably as the group
-            // promises.
-            return (SendAckLevel::Confirmed, response_code::SUCCESS);
-        }
-        let flushed = self.config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
-        let local = if flushed {
-            SendAckLevel::Flushed
-        } else {
-            SendAckLevel::Confirmed
-        };
-        if self.config.broker_role != BrokerRole::SyncMaster || no_wait {
-            return (local, response_code::SUCCESS);
-        }
-        // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
-        // without waiting, and the response says so.
-        if !self.broker.replicas.may_wait(self.config, end) {
-            return (local, response_code::SLAVE_NOT_AVAILABLE);
-        }
-        let level = if flushed {
-            SendAckLevel::FlushedReplicated
-        } else {
-            SendAckLevel::Replicated
-        };
-        (level, response_code::SUCCESS)
     }
 
     /// The topic of the message. It is created if it does not exist and may be created.

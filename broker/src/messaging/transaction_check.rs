@@ -11,6 +11,7 @@ mod escape;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 use broker_core::transaction::{
-    HalfMessageOffsets, HalfMessageTableLoader, TransactionOffsets, TransactionQueueEnds,
+    FinishHalfMessageOutcome, HalfMessageOffsets, HalfMessageTableLoader, TransactionOffsets,
+    TransactionQueueEnds,
 };
 use bytes::Bytes;
 use protocol::header::CheckTransactionStateRequestHeader;
@@ -27,7 +29,7 @@ use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::PutError;
 
-use super::half_queue::{HalfMessageDestination, move_half_messages};
+use super::half_queue::{HalfMessageDestination, discard, is_of_deleted_topic, move_half_messages};
 use super::transactions::{HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states};
 use super::worker::ServiceThread;
 
@@ -58,6 +60,28 @@ const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
 /// If a producer has more unread bytes than this, another one of its group is asked, or the
 /// producer is asked in the next round.
 const MAX_UNREAD: usize = 16 << 20;
+
+/// Limit for the wait until copies of half messages are on disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The committed offsets pass a finished half message with this many calls of
+/// [`broker_core::transaction::HalfMessageTable::advance`].
+const ADVANCES_TO_PASS: usize = 3;
+
+/// Whether this part of the log has no half message that may be open, by the committed offset,
+/// which slaves know, too. If it has, a master copies the open ones to the end of the log.
+pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
+    let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
+    let first = broker
+        .store
+        .query_consume_queue(TRANS_HALF_TOPIC, 0, committed.unwrap_or(0), 1);
+    let is_free = first
+        .first()
+        .is_none_or(|(position, ..)| position.unsigned_abs() >= log.end);
+    if !is_free && broker.node.is_master() {
+        broker.half_messages.request_release(log.end);
+    }
+    is_free
+}
 
 /// Asks producers for their decisions while this broker is the master.
 pub(crate) struct TransactionCheckService {
@@ -108,6 +132,11 @@ impl TransactionCheckService {
         let mut immune = CheckImmuneHalfMessages::new();
         let mut last_round = clock.monotonic();
         while !self.is_stopped() {
+            if !self.state.state_log.is_writer() {
+                // A slave may have handed the open transactions to another master.
+                std::thread::park_timeout(RETRY_AFTER);
+                continue;
+            }
             if !table.is_loaded() {
                 immune.clear();
                 // First wait until everything that was received from the previous master is in its
@@ -126,6 +155,11 @@ impl TransactionCheckService {
                 if let Err(error) = self.check_round(&mut immune) {
                     tracing::warn!(%error, "producers are asked for open transactions in the next round");
                 }
+            }
+            if let Some(position) = table.take_release_request()
+                && let Err(error) = self.release(position)
+            {
+                tracing::warn!(%error, "the oldest file of the commit log stays for now: it has open half messages");
             }
             self.advance();
             let interval = Duration::from_millis(interval.unsigned_abs());
@@ -180,13 +214,116 @@ impl TransactionCheckService {
                 }
             }
         }
-        reading.finish_escaped(half_messages.escaped_range());
+        let escaped: Vec<i64> = half_messages
+            .escaped()
+            .into_iter()
+            .flat_map(|range| reading.finish_escaped(range))
+            .collect();
         let is_read = !self.is_stopped() && half_messages.replace(reading, era);
+        if is_read && self.state.state_log.is_writer() {
+            match self.log_escaped(&escaped) {
+                Ok(()) => half_messages.forget_escaped(),
+                Err(error) => {
+                    tracing::warn!(%error, "after a restart, transactions that a slave has handed over may be delivered twice");
+                }
+            }
+        }
         if is_read {
             let open = half_messages.count(half_end);
             tracing::debug!(open, from = begin.half, "read the half messages");
         }
         is_read
+    }
+
+    /// Appends op messages for half messages that a slave has sent to another master.
+    fn log_escaped(&self, offsets: &[i64]) -> Result<(), PutError> {
+        for bytes in offsets.iter().filter_map(|at| self.half_message_at(*at)) {
+            if let Some(half) = HalfMessage::parse(&bytes) {
+                discard(&self.state, &half)?;
+            }
+        }
+        self.state.store.drive();
+        Ok(())
+    }
+
+    /// Finishes an open half message if its topic was deleted, because a copy would lie behind the
+    /// deletion. Returns whether it was.
+    fn drop_if_deleted(&self, half: &HalfMessage<'_>, end: i64) -> Result<bool, PutError> {
+        if !is_of_deleted_topic(&self.state, half) {
+            return Ok(false);
+        }
+        let table = &self.state.half_messages;
+        if let FinishHalfMessageOutcome::Now(undo) = table.finish(half.offset, end) {
+            discard(&self.state, half).inspect_err(|_| table.undo_finish(undo))?;
+            self.state.store.drive();
+        } else {
+            // The original of this copy is finished.
+            table.mark_moved(half.offset, end);
+        }
+        Ok(true)
+    }
+
+    /// Copies the open half messages before this position to the end of the log, and moves the
+    /// committed offsets behind them, so that retention goes on.
+    fn release(&self, position: u64) -> Result<(), PutError> {
+        let (store, table) = (&self.state.store, &self.state.half_messages);
+        let end = store.max_offset(TRANS_HALF_TOPIC, 0);
+        let mut batch = HalfMessageMoveBatch::default();
+        let mut from = 0;
+        while let Some(offset) = table.open(from, end, 1).pop() {
+            from = offset + 1;
+            let Some(bytes) = self.open_half_message(offset, end) else {
+                continue;
+            };
+            let Some(half) = HalfMessage::parse(&bytes) else {
+                continue;
+            };
+            if half.record.physical_offset.unsigned_abs() >= position || self.is_stopped() {
+                break;
+            }
+            if !self.drop_if_deleted(&half, end)? {
+                self.add_move(&mut batch, bytes, HalfMessageDestination::Forward)?;
+            }
+        }
+        self.execute_batch(&batch)?;
+        if store.wait_flushed(store.appended(), FLUSH_TIMEOUT) {
+            (0..ADVANCES_TO_PASS).for_each(|_| self.advance());
+        }
+        if can_release(&self.state, &(0..position)) {
+            store.delete_expired_now();
+        }
+        // If that has asked again, the next round of retention is soon enough.
+        table.take_release_request();
+        Ok(())
+    }
+
+    /// Reads an open half message. One that is gone from the log is not open any more.
+    fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
+        let bytes = self.half_message_at(offset);
+        if bytes.is_none() {
+            let gone = HalfMessageOffsets {
+                own: offset,
+                origin: offset,
+            };
+            self.state.half_messages.mark_moved(gone, end);
+            tracing::warn!(offset, "an open half message is gone from the log");
+        }
+        bytes
+    }
+
+    /// Adds a half message to the batch, and executes the batch when it is full.
+    fn add_move(
+        &self,
+        batch: &mut HalfMessageMoveBatch,
+        bytes: Bytes,
+        to: HalfMessageDestination,
+    ) -> Result<(), PutError> {
+        batch.bytes += bytes.len();
+        batch.moves.push((bytes, to));
+        if batch.moves.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
+            self.execute_batch(&std::mem::take(batch))?;
+        }
+        Ok(())
     }
 
     /// Commits new offsets of half queue and op queue, if there are any.
@@ -235,20 +372,15 @@ impl TransactionCheckService {
                     continue;
                 }
                 immune.remove(&offset);
-                let Some(bytes) = self.half_message_at(offset) else {
-                    self.state.half_messages.mark_moved(
-                        HalfMessageOffsets {
-                            own: offset,
-                            origin: offset,
-                        },
-                        end,
-                    );
-                    tracing::warn!(offset, "an open half message is gone from the log");
+                let Some(bytes) = self.open_half_message(offset, end) else {
                     continue;
                 };
                 let Some(half) = HalfMessage::parse(&bytes) else {
                     continue;
                 };
+                if self.drop_if_deleted(&half, end)? {
+                    continue;
+                }
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let to = match half.examine(&round) {
                     TransactionCheckAction::EndRound => break 'round,
@@ -271,11 +403,7 @@ impl TransactionCheckService {
                         continue;
                     }
                 };
-                batch.bytes += bytes.len();
-                batch.moves.push((bytes, to));
-                if batch.moves.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
-                    self.execute_batch(&std::mem::take(&mut batch))?;
-                }
+                self.add_move(&mut batch, bytes, to)?;
             }
         }
         self.execute_batch(&batch)

@@ -169,7 +169,7 @@ fn assign(
         .collect()
 }
 
-/// SET_MESSAGE_REQUEST_MODE (401).
+/// SET_MESSAGE_REQUEST_MODE (401). Waits for the log, so it may block.
 pub(crate) fn set_message_request_mode(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -202,8 +202,10 @@ pub(crate) fn set_message_request_mode(
         mode = mode.mode,
         "set how the group consumes"
     );
-    broker.metadata.request_modes.set(mode);
-    ok()
+    broker.change_state(|| {
+        broker.state_log.set_request_mode(mode);
+        ok()
+    })
 }
 
 #[cfg(test)]

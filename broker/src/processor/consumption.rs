@@ -298,11 +298,15 @@ fn time_text(millis: i64) -> String {
     )
 }
 
-/// CLONE_GROUP_OFFSET (314).
+/// CLONE_GROUP_OFFSET (314). Waits for the log, so it may block.
 pub(crate) fn clone_group_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
+    broker.change_state(|| clone_offsets(broker, request))
+}
+
+fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHandlerResult {
     let (source, destination) = (request.text("srcGroup")?, request.text("destGroup")?);
     let topics = match request.text_or_blank("topic") {
         "" => broker.metadata.offsets.topics_of_group(source),

@@ -132,6 +132,11 @@ pub(crate) fn delete_subscription_group(
 ) -> RequestHandlerResult {
     let name = request.text("groupName")?;
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
+    broker.change_state(|| delete_group(broker, name, offsets))?;
+    ok()
+}
+
+fn delete_group(broker: &BrokerState, name: &str, offsets: bool) -> Result<(), RequestError> {
     if offsets {
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
         // Without its offsets, a new group of this name would get all old retries again.
@@ -143,9 +148,14 @@ pub(crate) fn delete_subscription_group(
                 .flat_map(|topic| pop_retry_topics(broker, name, topic)),
         )?;
     }
+    let agreement = &broker.metadata.agreement;
+    let now = agreement.current_version();
     broker.metadata.groups.delete(name, offsets)?;
-    if !broker.metadata.agreement.is_shared() {
-        broker.purge_group(name, offsets);
+    if agreement.is_shared() {
+        // Each member of the dledger group purges it when the deletion is committed.
+        broker.pools.blocking.wait(agreement.wait_committed(now))?;
+    } else {
+        broker.purge_group(name, offsets, None);
     }
-    ok()
+    Ok(())
 }

@@ -43,13 +43,19 @@ pub(crate) fn clean_unused_topic(
         return ok();
     }
     let table = broker.metadata.topics.table();
-    let removed = broker.store.clean_unused_topics(&|topic| {
+    let unused = broker.store.topics_except(|topic| {
         table.get(topic).is_some()
             || broker.metadata.topics.is_system_topic(topic)
             || store::is_light_queue(topic)
     });
-    tracing::info!(?removed, "cleaned unused topics");
-    ok()
+    tracing::info!(?unused, "cleaning unused topics");
+    broker.change_state(|| {
+        for topic in &unused {
+            let purged = broker.purge_topic(topic, None);
+            purged.map_err(|error| RequestError::system_error(error.to_string()))?;
+        }
+        ok()
+    })
 }
 
 /// DELETE_EXPIRED_COMMITLOG (329).

@@ -42,7 +42,6 @@ use crate::messaging::leases::{self, LeasedMessageRef};
 use crate::messaging::pop::{
     self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
 };
-use crate::messaging::put::MessageAppender;
 use crate::messaging::subscription;
 
 /// Value of `initMode` for a group that begins at the last message.
@@ -562,13 +561,11 @@ pub(super) fn finish(
             return;
         }
     };
-    let putter = MessageAppender {
-        broker,
-        config: &broker.node.config(),
-        table: &broker.metadata.topics.table(),
-    };
     let (end, level) = match appended {
-        Some(appended) => (appended.end, putter.level(false, appended.end).0),
+        Some(appended) => {
+            let (level, _) = broker.ack_level(&broker.node.config(), false, appended.end);
+            (appended.end, level)
+        }
         None => (0, SendAckLevel::Confirmed),
     };
     for (asked, said) in answers {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use bytes::{Bytes, BytesMut};
+use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult};
@@ -32,13 +33,21 @@ pub(crate) fn query_message(
         number("maxNum", limit)
     };
     let max = usize::try_from(asked.clamp(1, limit)).unwrap_or(1);
-    let found = broker.store.query(
+    let mut found = broker.store.query(
         text("topic"),
         text("key"),
         max,
         number("beginTimestamp", 0),
         number("endTimestamp", i64::MAX),
     );
+    // The index still has the messages of a deleted topic.
+    found.records.retain(|record| {
+        MessageRecordView::parse(record).is_ok_and(|record| {
+            !broker
+                .state_log
+                .is_deleted(text("topic"), record.physical_offset)
+        })
+    });
     let response = if found.records.is_empty() {
         RemotingCommand::error(
             response_code::QUERY_NOT_FOUND,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::perm;
+use broker_core::state::DurabilityError;
 use protocol::message::push_property;
 use protocol::{RemotingCommand, response_code};
 use store::TIMER_DEL_UNIQKEY;
@@ -116,6 +117,7 @@ fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RequestHandle
     let properties = String::from_utf8_lossy(&properties);
     // The new record has the time of the message, so both are in the same slot, and the message is
     // not delivered.
+    let era = broker.acks.epoch();
     let stored = put_message(
         broker,
         &InnerMessage {
@@ -132,10 +134,14 @@ fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RequestHandle
             delay_level: 0,
         },
     );
-    match stored {
-        Ok(_) => Ok(ok()?
+    let safe = stored
+        .map_err(DurabilityError::from)
+        .and_then(|stored| broker.wait_durable(stored.end, era));
+    match safe {
+        Ok(response_code::SUCCESS) => Ok(ok()?
             .with_ext("msgId", handle.unique_key)
             .with_ext("MSG_REGION", config.region_id.as_str())),
+        Ok(code) => refuse(code, "it is stored, but no slave has it"),
         Err(error) => refuse(
             response_code::SYSTEM_ERROR,
             &format!("execute error: {error}"),

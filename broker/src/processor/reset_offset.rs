@@ -105,14 +105,18 @@ fn on_the_server(
     if targets.is_empty() {
         return Err(RequestError::system_error("No queues to reset."));
     }
-    for (queue, target) in targets.iter() {
-        broker
-            .metadata
-            .offsets
-            .assign_reset(group, topic.name(), queue.queue_id, *target);
-        leases::reset(broker, group, topic.name(), queue.queue_id, *target);
+    let logged = broker.change_state(|| {
+        let offsets = &broker.metadata.offsets;
+        for (queue, target) in targets.iter() {
+            offsets.assign_reset(group, topic.name(), queue.queue_id, *target);
+            leases::reset(broker, group, topic.name(), queue.queue_id, *target);
+        }
+        Ok::<(), RequestError>(())
+    });
+    for (queue, _) in targets.iter() {
         pull::wake(broker, topic.name(), queue.queue_id);
     }
+    logged?;
     Ok(targets)
 }
 

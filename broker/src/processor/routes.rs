@@ -327,7 +327,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         consumption::query_consume_time_span,
     )
     .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::inline(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
+    RequestDispatchEntry::blocking(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
         .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
         .needs(RequiredPermission::both(A::GET)),
@@ -509,7 +509,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         Box::pin(assignment::query_assignment(b, r))
     })
     .needs(RequiredPermission::ACCOUNT),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::blocking(
         code::SET_MESSAGE_REQUEST_MODE,
         assignment::set_message_request_mode,
     )

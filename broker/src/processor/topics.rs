@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::metadata::topic::{validate_config, validate_name};
+use broker_core::metadata::topic::{STATE_TOPIC, validate_config, validate_name};
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, TopicConfig, TopicFilterType, TopicList, TopicOffset,
@@ -69,9 +69,8 @@ pub(crate) fn update_and_create_topic_list(
 
 fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError> {
     validate_name(name).map_err(invalid)?;
-    if broker.node.config().validate_system_topic_when_update_topic
-        && broker.metadata.topics.is_system_topic(name)
-    {
+    let validates = broker.node.config().validate_system_topic_when_update_topic;
+    if name == STATE_TOPIC || validates && broker.metadata.topics.is_system_topic(name) {
         return Err(invalid(format!(
             "The topic[{name}] is conflict with system topic."
         )));
@@ -106,7 +105,7 @@ pub(crate) fn delete_topic(
         .iter()
         .flat_map(|group| pop_retry_topics(broker, group, name));
     // The topic comes last, so that a repeated request finds what is left of its retry topics.
-    delete_topics(broker, retry_topics.chain([name.to_owned()]))?;
+    broker.change_state(|| delete_topics(broker, retry_topics.chain([name.to_owned()])))?;
     tracing::info!(topic = name, "deleted the topic");
     ok()
 }
@@ -122,7 +121,7 @@ pub(super) fn delete_topics(
         broker.metadata.topics.delete(&topic)?;
         if !agreement.is_shared() {
             broker
-                .purge_topic(&topic)
+                .purge_topic(&topic, None)
                 .map_err(|error| RequestError::system_error(error.to_string()))?;
         }
     }

@@ -55,8 +55,11 @@ const PAGE: usize = 4096;
 const SYNCFS_THRESHOLD: usize = 64;
 
 enum LazyConsumeQueue {
-    /// The directory exists, but its files have not been read yet.
-    Listed,
+    /// The directory exists, but its files have not been read yet. If they turn out to have no
+    /// unit, the queue continues at `end_if_empty`.
+    Listed {
+        end_if_empty: i64,
+    },
     Loaded(Arc<ConsumeQueue>),
 }
 
@@ -142,7 +145,10 @@ impl ConsumeQueueStore {
                         }
                     }
                 }
-                queues.insert(queue_id, Arc::new(RwLock::new(LazyConsumeQueue::Listed)));
+                queues.insert(
+                    queue_id,
+                    Arc::new(RwLock::new(LazyConsumeQueue::Listed { end_if_empty: 0 })),
+                );
             }
             topics.insert(topic.into(), queues);
         }
@@ -196,8 +202,8 @@ impl ConsumeQueueStore {
             .values()
             .flat_map(BTreeMap::values)
             .filter(|slot| match &*slot.read() {
-                LazyConsumeQueue::Listed => true,
-                LazyConsumeQueue::Loaded(queue) => !queue.inner.lock().files.is_empty(),
+                LazyConsumeQueue::Listed { .. } => true,
+                LazyConsumeQueue::Loaded(queue) => queue.has_files(),
             })
             .count()
     }
@@ -232,16 +238,27 @@ impl ConsumeQueueStore {
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
     /// if that requires reading its files.
     pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
-        let topics = self.topics.read();
-        let slot = topics
-            .get(topic)
-            .and_then(|queues| queues.get(&queue_id))
-            .cloned();
-        drop(topics);
+        let slot = self.slot(topic, queue_id);
         match slot.as_ref().map(|slot| slot.read()).as_deref() {
             None => Some(0),
             Some(LazyConsumeQueue::Loaded(queue)) => Some(queue.end_offset()),
-            Some(LazyConsumeQueue::Listed) => None,
+            Some(LazyConsumeQueue::Listed { .. }) => None,
+        }
+    }
+
+    fn slot(&self, topic: &str, queue_id: i32) -> Option<Arc<RwLock<LazyConsumeQueue>>> {
+        self.topics.read().get(topic)?.get(&queue_id).cloned()
+    }
+
+    /// Returns false if the queue's files have been read, or it has none.
+    pub(crate) fn set_end_if_empty(&self, topic: &str, queue_id: i32, end: i64) -> bool {
+        let slot = self.slot(topic, queue_id);
+        match slot.as_ref().map(|slot| slot.write()).as_deref_mut() {
+            Some(LazyConsumeQueue::Listed { end_if_empty }) => {
+                *end_if_empty = end;
+                true
+            }
+            _ => false,
         }
     }
 
@@ -520,14 +537,65 @@ impl ConsumeQueueStore {
         };
         for id in ids {
             if let Some(queue) = self.find(topic, id)?
-                && let Some(last) = self.unit(&queue, queue.max_offset() - 1)
-                && !last.is_filler()
-                && last.phy_offset as u64 >= position
+                && self.has_record_from(&queue, position)?
             {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// The same for one queue.
+    pub(crate) fn has_record_from(
+        &self,
+        queue: &ConsumeQueue,
+        position: u64,
+    ) -> Result<bool, StoreError> {
+        let mut last = Vec::with_capacity(1);
+        if queue.max_offset() > queue.min_offset() {
+            self.units(queue, queue.max_offset() - 1, 1, &mut last)
+                .map_err(|e| StoreError::io("read", &queue.dir, e))?;
+        }
+        let is_from = |unit: &CqUnit| !unit.is_filler() && unit.phy_offset as u64 >= position;
+        Ok(last.iter().any(is_from))
+    }
+
+    /// Empties a queue and removes its files. Its next record gets the offset `end`. No unit may be
+    /// added meanwhile.
+    pub(crate) fn restart_queue(&self, queue: &ConsumeQueue, end: i64) -> Result<(), StoreError> {
+        let mut work = self.files.lock();
+        let mut inner = queue.inner.lock();
+        self.discard_units(&mut work, queue, &mut inner, end);
+        inner.files.clear();
+        for offset in [&queue.min, &queue.max, &queue.next] {
+            offset.store(end, Ordering::Release);
+        }
+        drop(inner);
+        remove_directory(&queue.dir)?;
+        if let Some(topic) = queue.dir.parent() {
+            // This fails while the topic has other queues.
+            let _ = fs::remove_dir(topic);
+        }
+        Ok(())
+    }
+
+    /// Drops what is in memory of a queue whose files are about to be removed.
+    fn discard_units(
+        &self,
+        work: &mut ConsumeQueueFlushState,
+        queue: &ConsumeQueue,
+        inner: &mut ConsumeQueueInner,
+        end: i64,
+    ) {
+        let unwritten = (queue.max_offset() - inner.written).max(0) as usize;
+        self.unwritten.fetch_sub(unwritten, Ordering::Relaxed);
+        (inner.written, inner.tail_start) = (end, end);
+        inner.tail.clear();
+        self.descriptors
+            .lock()
+            .open
+            .retain(|(id, _), _| *id != queue.id);
+        work.unsynced.retain(|(id, ..)| *id != queue.id);
     }
 
     /// Removes a topic's queues and their directory.
@@ -543,24 +611,10 @@ impl ConsumeQueueStore {
             if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                 let mut inner = queue.inner.lock();
                 queue.deleted.store(true, Ordering::Release);
-                let unwritten = (queue.max_offset() - inner.written).max(0) as usize;
-                self.unwritten.fetch_sub(unwritten, Ordering::Relaxed);
-                inner.written = queue.max_offset();
-                inner.tail_start = inner.written;
-                inner.tail.clear();
-                let id = queue.id;
-                self.descriptors
-                    .lock()
-                    .open
-                    .retain(|(queue, _), _| *queue != id);
-                work.unsynced.retain(|(queue, ..)| *queue != id);
+                self.discard_units(&mut work, queue, &mut inner, queue.max_offset());
             }
         }
-        let dir = self.root.join(topic);
-        match fs::remove_dir_all(&dir) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", dir, e)),
-            _ => Ok(()),
-        }
+        remove_directory(&self.root.join(topic))
     }
 
     /// Deletes all queues before they are rebuilt from the log.
@@ -569,6 +623,13 @@ impl ConsumeQueueStore {
             self.delete_topic(&topic)?;
         }
         Ok(())
+    }
+}
+
+fn remove_directory(dir: &Path) -> Result<(), StoreError> {
+    match fs::remove_dir_all(dir) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", dir, e)),
+        _ => Ok(()),
     }
 }
 

@@ -69,6 +69,8 @@ use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 use crate::sync::combining_lock::CombiningLock;
 use crate::sync::signal::{WakeRequest, WakeSignal};
 
+/// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
+const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 /// Used if the system does not say how much memory the machine has.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
 /// Most units and index entries that may wait in memory. Above that, appends are refused.
@@ -312,7 +314,7 @@ pub struct MessageStore {
     boot_timestamp: i64,
     recovered_records: u64,
     last_stop: LastShutdown,
-    /// How many times visible records were cut off.
+    /// See [`MessageStore::truncation_count`].
     cuts: AtomicU64,
     checkpoint: Mutex<StoreCheckpointState>,
     signals: Arc<StoreThreadSignals>,
@@ -697,22 +699,19 @@ impl MessageStore {
     /// is over.
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
-        if self.flushed() < position {
-            self.flush_wanted.request(&self.signals.flush);
-        }
         let mut guard = self.flush_done.0.lock();
-        while self.flushed() < position {
-            if self.poisoned.load(Ordering::Acquire)
-                || self
-                    .flush_done
-                    .1
-                    .wait_until(&mut guard, deadline)
-                    .timed_out()
-            {
-                return self.flushed() >= position;
-            }
+        while self.flushed() < position
+            && !self.poisoned.load(Ordering::Acquire)
+            && Instant::now() < deadline
+        {
+            // A sync covers only what is written, and another thread may still be writing.
+            self.flush_wanted.request(&self.signals.flush);
+            let retry = Instant::now() + FLUSH_REQUEST_INTERVAL;
+            self.flush_done
+                .1
+                .wait_until(&mut guard, deadline.min(retry));
         }
-        true
+        self.flushed() >= position
     }
 
     pub(crate) fn poison(&self, reason: String) {
@@ -787,31 +786,87 @@ impl MessageStore {
     ///
     /// If the checkpoint cannot be saved or the files cannot be removed.
     pub fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
-        // First save that no queues are expected. Otherwise, after a crash in between, the next
-        // start would treat the deleted queues as missing.
         self.save_offsets(false)?;
         let mut checkpoint = self.checkpoint.lock();
+        self.expect_no_queues(&mut checkpoint)?;
+        self.record_topic_deletion();
+        self.queues.delete_topic(topic)
+    }
+
+    /// [`Self::set_queue_end`] without reading the queue's files, which would slow down every
+    /// start. Files that were not read since then are right, unless they have no unit.
+    ///
+    /// # Errors
+    ///
+    /// As that function.
+    pub fn set_queue_end_lazily(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        position: u64,
+        end: i64,
+    ) -> Result<(), StoreError> {
+        if self.cached_end_offset(topic, queue_id) == Some(end)
+            || self.queues.set_end_if_empty(topic, queue_id, end)
+        {
+            return Ok(());
+        }
+        self.set_queue_end(topic, queue_id, position, end)
+    }
+
+    /// Makes a queue continue at `end`, where it ended in another store when the log had reached
+    /// `position`. A longer queue belongs to a topic that was deleted, and is emptied. A shorter
+    /// one has missed expired messages. Nothing happens if the queue has a record at or after
+    /// `position`, because that record shows the queue's offsets.
+    ///
+    /// # Errors
+    ///
+    /// If the queue cannot be read, the checkpoint cannot be saved or files cannot be removed.
+    pub fn set_queue_end(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        position: u64,
+        end: i64,
+    ) -> Result<(), StoreError> {
+        let queue = self.queue(topic, queue_id)?;
+        let is_outdated = || -> Result<bool, StoreError> {
+            let max = queue.max_offset();
+            let differs = max > end || max < end && queue.min_offset() == max;
+            Ok(differs
+                && queue.end_offset() == max
+                && !self.queues.has_record_from(&queue, position)?)
+        };
+        if !is_outdated()? {
+            return Ok(());
+        }
+        let mut checkpoint = self.checkpoint.lock();
+        if queue.has_files() {
+            self.expect_no_queues(&mut checkpoint)?;
+        }
+        let restarted = {
+            let (_writer, _append) = (self.writer.lock(), self.append.lock());
+            match is_outdated() {
+                Ok(true) => self.queues.restart_queue(&queue, end),
+                other => other.map(drop),
+            }
+        };
+        // While we held the lock, other threads left their records for us to write.
+        drop(checkpoint);
+        self.drive();
+        restarted
+    }
+
+    /// Must precede the removal of queue files. Otherwise, after a crash in between, the next start
+    /// would treat them as missing.
+    fn expect_no_queues(&self, checkpoint: &mut StoreCheckpointState) -> Result<(), StoreError> {
         checkpoint.offsets.queues = 0;
         let path = self.config.root.join("offsets");
         checkpoint
             .files
             .write(&checkpoint.offsets)
             .map_err(|e| StoreError::io("write", path, e))?;
-        remove_queue_table(&self.config)?;
-        self.record_topic_deletion();
-        self.queues.delete_topic(topic)
-    }
-
-    /// Deletes the queues of all topics for which `keep` returns false, and returns these topics.
-    pub fn clean_unused_topics(&self, keep: &dyn Fn(&str) -> bool) -> Vec<String> {
-        let mut removed = Vec::new();
-        for topic in self.queues.names().into_keys().filter(|t| !keep(t)) {
-            match self.delete_topic(&topic) {
-                Ok(()) => removed.push(topic),
-                Err(error) => tracing::warn!(topic, %error, "an unused topic could not be removed"),
-            }
-        }
-        removed
+        remove_queue_table(&self.config)
     }
 
     /// Reads the counters and asks the file system for the disk usage.

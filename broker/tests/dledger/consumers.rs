@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use admin::{AdminClient, MessageExt};
 use harness::eventually;
-use protocol::body::DelayOffsetSerializeWrapper;
-use protocol::{RemotingCommand, json, request_code};
+use protocol::{RemotingCommand, request_code};
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, FoundMessages, QUEUES, TOPIC, check, message, place};
@@ -29,31 +28,10 @@ async fn arrived(admin: &AdminClient, address: &str, topic: &str, offset: i64) -
     found.unwrap()
 }
 
-impl DLedgerCluster {
-    /// Waits until all members know which delayed messages were delivered.
-    async fn delays_copied(&self, leader: usize) {
-        let table = async |at: usize| {
-            let asked = RemotingCommand::request(request_code::GET_ALL_DELAY_OFFSET);
-            let response = self.admin.call(&self.nodes[at].address, asked).await.ok()?;
-            let body: DelayOffsetSerializeWrapper = json::from_slice(&response.body).ok()?;
-            Some(body.offset_table)
-        };
-        eventually("the others know what was delivered", async || {
-            let there = table(leader).await;
-            let mut alike = there.is_some();
-            for at in (0..self.nodes.len()).filter(|at| self.nodes[*at].runs()) {
-                alike &= table(at).await == there;
-            }
-            alike
-        })
-        .await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_each_time() {
     let dir = tempfile::tempdir().unwrap();
-    let more = "messageDelayLevel=1s 1s 1s 1s 1s 1s\nslaveSyncIntervalMs=100\n";
+    let more = "messageDelayLevel=1s 1s 1s 1s 1s 1s\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     cluster.all_sure().await;
     let client = RemotingClient::default();
@@ -93,7 +71,6 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
         );
         cluster.nodes[leader].start();
         cluster.all_sure().await;
-        cluster.delays_copied(next).await;
         leader = cluster.taking().await;
         let end = cluster
             .admin
@@ -143,5 +120,47 @@ async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     cluster.shows_all((leader + 1) % 3).await;
     read_on().await;
     check("the reader", &acknowledged, &found);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_has_the_reset_and_the_request_mode_that_were_acknowledged() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    cluster.all_sure().await;
+    let leader = cluster.taking().await;
+    let of_queue = |code| {
+        RemotingCommand::request(code)
+            .with_ext("consumerGroup", GROUP)
+            .with_ext("group", GROUP)
+            .with_ext("topic", TOPIC)
+            .with_ext("queueId", "0")
+    };
+    let group = format!(r#"{{"groupName":"{GROUP}"}}"#);
+    let mode = format!(r#"{{"topic":"{TOPIC}","consumerGroup":"{GROUP}","mode":"POP"}}"#);
+    let send = || message("m").with_ext("queueId", "0");
+    for request in [
+        send(),
+        send(),
+        RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
+            .with_body(group),
+        of_queue(request_code::UPDATE_CONSUMER_OFFSET).with_ext("commitOffset", "2"),
+        RemotingCommand::request(request_code::SET_MESSAGE_REQUEST_MODE).with_body(mode),
+        of_queue(request_code::INVOKE_BROKER_TO_RESET_OFFSET)
+            .with_ext("timestamp", "0")
+            .with_ext("offset", "1"),
+    ] {
+        let address = &cluster.nodes[leader].address;
+        cluster.admin.call(address, request).await.unwrap();
+    }
+    cluster.nodes[leader].kill();
+
+    let address = cluster.nodes[cluster.taking().await].address.clone();
+    let offset = of_queue(request_code::QUERY_CONSUMER_OFFSET);
+    let offset = cluster.admin.call(&address, offset).await.unwrap();
+    assert_eq!(offset.ext_fields["offset"], "1");
+    let modes = RemotingCommand::request(request_code::GET_ALL_MESSAGE_REQUEST_MODE);
+    let modes = cluster.admin.call(&address, modes).await.unwrap();
+    assert!(String::from_utf8_lossy(&modes.body).contains("POP"));
     cluster.end().await;
 }

@@ -48,7 +48,6 @@ async fn a_new_leader_delivers_what_the_old_one_has_not() {
 
     cluster.nodes[old].kill();
     let new = cluster.taking().await;
-    // What the old leader delivered in its last second may come twice, but nothing is missing.
     eventually("all messages at the new leader", async || {
         let address = &cluster.nodes[new].address;
         let (messages, _) = match cluster.admin.pull(address, TOPIC, 0, 0, 32).await {
@@ -61,5 +60,8 @@ async fn a_new_leader_delivers_what_the_old_one_has_not() {
         bodies.collect::<BTreeSet<_>>() == expected
     })
     .await;
+    let address = &cluster.nodes[new].address;
+    let deliveries = cluster.admin.max_offset(address, TOPIC, 0).await.unwrap();
+    assert_eq!(deliveries, 1 + MESSAGES as i64, "none comes twice");
     cluster.end().await;
 }

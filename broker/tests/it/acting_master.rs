@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use config::broker::BrokerRole;
 use harness::{
     AdjustableClock, RecordingClient, eventually, name_server_config, pull_request, request,
@@ -277,6 +278,70 @@ async fn without_remote_escape_messages_wait_for_the_master() {
     .await;
     assert_eq!(other.state.store.max_offset("T", 0), 0);
     for broker in [slave, master, other] {
+        broker.shutdown().await;
+    }
+    cluster.names.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_that_were_handed_over_stay_finished_behind_one_that_was_not() {
+    let cluster = ActingMasterCluster::new().await;
+    let master = cluster.start("a", 0, |_| {}).await;
+    let slave = cluster.start("a", 1, |_| {}).await;
+    let other = cluster.start("b", 0, |_| {}).await;
+    let to_master = client(&master);
+    to_master.create_topic("only-here", 1).await;
+    let properties = "UNIQ_KEY\u{1}U\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}";
+    let stays = send_request("only-here", 0, 1, properties, b"stays").with_ext("f", "4");
+    assert_eq!(to_master.send(stays).await.code, response_code::SUCCESS);
+    let handed_over = prepare(&cluster, &to_master, "handed over").await;
+    cluster.copied(&master, &slave).await;
+    master.shutdown().await;
+    eventually("the other master has it", async || {
+        other.state.store.max_offset(TRANS_HALF_TOPIC, 0) == 1
+    })
+    .await;
+
+    // The second start knows it only from the log.
+    for _ in 0..2 {
+        let master = cluster.start("a", 0, |_| {}).await;
+        decide(&client(&master), &handed_over, COMMIT).await;
+        assert_eq!(master.state.store.max_offset("T", 0), 0);
+        cluster.copied(&master, &slave).await;
+        master.shutdown().await;
+    }
+    for broker in [slave, other] {
+        broker.shutdown().await;
+    }
+    cluster.names.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_delivers() {
+    let cluster = ActingMasterCluster::new().await;
+    let master = cluster.start("a", 0, |_| {}).await;
+    let asks_once = |config: &mut BrokerConfig| config.slave_sync_interval_ms = 3_600_000;
+    let slave = cluster.start("a", 1, asks_once).await;
+    let to_master = client(&master);
+    send(&to_master, "DELAY\u{1}5\u{2}", "delivered by the slave").await;
+    send(&to_master, "DELAY\u{1}5\u{2}", "left").await;
+    eventually("the slave has the log and the tables", async || {
+        level(&master, &slave) && slave.state.copies.last_sync_ms() > 0
+    })
+    .await;
+
+    // What a frozen minute leaves behind: the slave has delivered one, and the lease has expired.
+    let state = &slave.state;
+    state.state_log.detach(state.state_log.end_offset(), || {
+        state.schedule.apply_logged(&[(5, 1)].into());
+    });
+    cluster.clock.freeze(Duration::from_secs(70));
+    eventually("a delivery", async || {
+        master.state.store.max_offset("T", 0) > 0
+    })
+    .await;
+    assert_eq!(bodies(&[&master]), ["left"]);
+    for broker in [slave, master] {
         broker.shutdown().await;
     }
     cluster.names.shutdown().await;

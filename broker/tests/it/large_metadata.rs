@@ -13,6 +13,7 @@ use protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
 use protocol::{RemotingCommand, json, request_code};
 use remoting::RemotingClient;
 
+use crate::ha::support::{level, points_at};
 use crate::support::TestClient;
 
 /// In JSON these are more than one frame of a registration, and more than two pages of a list.
@@ -181,10 +182,13 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
         ..small_config(&dir.path().join("b"))
     })
     .await;
-    slave.state.node.role.update(|role| {
-        role.master.address = Some(master.state.node.listen_address().to_string());
-    });
-    eventually("copied", async || slave.state.copies.last_sync_ms() > 0).await;
+    points_at(&slave, &master);
+    eventually("copied", async || {
+        slave.state.copies.last_sync_ms() > 0
+            && level(&master, &slave)
+            && slave.state.state_log.attach()
+    })
+    .await;
     assert_eq!(
         slave.state.metadata.topics.table().version(),
         master.state.metadata.topics.table().version()

@@ -21,6 +21,7 @@ mod messages;
 mod metrics;
 mod pops;
 mod replies;
+mod state_log;
 mod support;
 mod taken_over;
 mod users;

@@ -1,31 +1,45 @@
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use store::{Clock, SystemClock};
 
-/// The machine's clock, moved forward by this many milliseconds.
+/// The machine's clock, which a test can set.
 #[derive(Default)]
-pub struct AdjustableClock(AtomicI64);
+pub struct AdjustableClock {
+    ahead_ms: AtomicI64,
+    frozen_ms: AtomicU64,
+}
 
 impl AdjustableClock {
     pub fn set_forward(&self, by: Duration) {
         let by = i64::try_from(by.as_millis()).unwrap();
-        self.0.fetch_add(by, Ordering::SeqCst);
+        self.ahead_ms.fetch_add(by, Ordering::SeqCst);
+    }
+
+    /// Lets time pass at once, also on the monotonic clock, as for a process that was frozen.
+    pub fn freeze(&self, time: Duration) {
+        let ms = u64::try_from(time.as_millis()).unwrap();
+        self.frozen_ms.fetch_add(ms, Ordering::SeqCst);
+        self.set_forward(time);
     }
 
     /// So many ms ahead of the machine's clock.
     pub fn set(&self, ahead: i64) {
-        self.0.store(ahead, Ordering::SeqCst);
+        self.ahead_ms.store(ahead, Ordering::SeqCst);
     }
 
     pub fn set_back(&self, by: Duration) {
         let by = i64::try_from(by.as_millis()).unwrap();
-        self.0.fetch_sub(by, Ordering::SeqCst);
+        self.ahead_ms.fetch_sub(by, Ordering::SeqCst);
     }
 }
 
 impl Clock for AdjustableClock {
     fn now_ms(&self) -> i64 {
-        SystemClock.now_ms() + self.0.load(Ordering::SeqCst)
+        SystemClock.now_ms() + self.ahead_ms.load(Ordering::SeqCst)
+    }
+
+    fn monotonic(&self) -> Duration {
+        SystemClock.monotonic() + Duration::from_millis(self.frozen_ms.load(Ordering::SeqCst))
     }
 }

@@ -19,5 +19,7 @@ pub use clock::AdjustableClock;
 pub use cluster::{TestCluster, broker_config, name_server, name_server_config};
 pub use environment::{env_number, run_in_child_process, seeded_rng};
 pub use ports::{free_port, free_ports};
-pub use test_broker::{TestBroker, TestBrokerBuilder, small_config, spawn_broker, start_broker};
+pub use test_broker::{
+    TestBroker, TestBrokerBuilder, settled_log_end, small_config, spawn_broker, start_broker,
+};
 pub use wait::{PollOutcome, TIMEOUT, eventually, eventually_blocking};

@@ -167,3 +167,10 @@ impl<'a> TestBrokerBuilder<'a> {
         }
     }
 }
+
+/// The end of the log after the master has appended the state records that are due. It stays until
+/// the next request, unlike `MessageStore::written`.
+pub fn settled_log_end(broker: &Broker) -> u64 {
+    broker.state.state_log.tick();
+    broker.state.store.appended()
+}

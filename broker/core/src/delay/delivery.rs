@@ -1,7 +1,7 @@
 //! The last step for delayed messages and timer messages: they are stored in their real topics.
 //!
-//! A master stores them in its own log. A slave that acts for its master sends them to other
-//! masters of the cluster.
+//! A master stores them in its own log, in one append with the state record that says so. A slave
+//! that acts for its master sends them to other masters of the cluster.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -14,6 +14,7 @@ use store::{ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessag
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
 use crate::node::stats::BrokerStatsManager;
+use crate::state_log::{DeliveryProgress, StateLog};
 
 /// Limit of messages that are read and delivered at once.
 pub(super) const BATCH_MESSAGES: usize = 1024;
@@ -175,6 +176,7 @@ pub struct DueMessageDeliverer {
     store: Arc<MessageStore>,
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
+    state_log: Arc<StateLog>,
     already_sent: Mutex<EscapedMessageOffsets>,
     /// End of the last segment whose deletion has waited for all messages of this delivery.
     awaited_segment_end: AtomicU64,
@@ -227,11 +229,13 @@ impl DueMessageDeliverer {
         store: Arc<MessageStore>,
         topics: Arc<TopicConfigManager>,
         stats: Arc<BrokerStatsManager>,
+        state_log: Arc<StateLog>,
     ) -> Self {
         Self {
             store,
             topics,
             stats,
+            state_log,
             already_sent: Mutex::default(),
             awaited_segment_end: AtomicU64::new(0),
         }
@@ -256,8 +260,26 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Prepares a record for its real topic and queue. None if it has none.
+    /// Notes progress that no delivery has brought into the log.
+    pub(super) fn note_progress(&self, progress: &DeliveryProgress) {
+        self.state_log.note_progress(progress);
+    }
+
+    /// Whether [`Self::is_of_deleted_topic`] can be true.
+    pub(super) fn has_deletions(&self) -> bool {
+        self.state_log.has_deletions()
+    }
+
+    /// Whether the real topic of a waiting message was deleted after it was sent.
+    pub(super) fn is_of_deleted_topic(&self, record: &MessageRecordView<'_>) -> bool {
+        let topic = record.property(property::REAL_TOPIC).unwrap_or_default();
+        std::str::from_utf8(topic)
+            .is_ok_and(|topic| self.state_log.is_deleted(topic, record.physical_offset))
+    }
+
+    /// Prepares a record for its real topic and queue. None if it has none, or none any more.
     pub(super) fn restore<'a>(
+        &self,
         record: MessageRecordView<'a>,
         properties: Cow<'a, [u8]>,
     ) -> Option<DueMessage<'a>> {
@@ -276,7 +298,8 @@ impl DueMessageDeliverer {
             tracing::error!(topic, "a delayed message has no topic to go to; dropped");
             return None;
         }
-        Some(Self::message(topic, queue_id, record, properties))
+        (!self.is_of_deleted_topic(&record))
+            .then(|| Self::message(topic, queue_id, record, properties))
     }
 
     /// Prepares a record for the given queue.
@@ -295,14 +318,15 @@ impl DueMessageDeliverer {
     }
 
     /// Delivers the messages. Returns the end of the last one in the log, or 0 if they are not in
-    /// this log.
+    /// this log. `progress` includes them.
     pub(super) fn deliver(
         &self,
         messages: &[DueMessage<'_>],
+        progress: &DeliveryProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         match target {
-            DueMessageDestination::OwnLog => self.store(messages),
+            DueMessageDestination::OwnLog => self.store(messages, Some(progress)),
             DueMessageDestination::OtherMasters(others) => {
                 self.send(messages, &**others).map(|()| 0)
             }
@@ -327,16 +351,21 @@ impl DueMessageDeliverer {
         noted.map_err(DueMessageDeliveryError::Later)
     }
 
-    fn store(&self, messages: &[DueMessage<'_>]) -> Result<u64, DueMessageDeliveryError> {
-        match self.append(messages) {
+    /// Appends the messages to this log. Returns the end of the last one, or 0 without any.
+    pub(super) fn store(
+        &self,
+        messages: &[DueMessage<'_>],
+        progress: Option<&DeliveryProgress>,
+    ) -> Result<u64, DueMessageDeliveryError> {
+        match self.append(messages, progress) {
             Err(DueMessageDeliveryError::Unusable(_)) => {}
             done => return done,
         }
         // One of the messages can never be stored. They are tried one by one, so that the others
-        // are delivered.
+        // are delivered. The caller notes the progress afterwards.
         let mut end = 0;
         for message in messages {
-            match self.append(std::slice::from_ref(message)) {
+            match self.append(std::slice::from_ref(message), None) {
                 Ok(reached) => end = end.max(reached),
                 Err(DueMessageDeliveryError::Unusable(reason)) => {
                     tracing::error!(
@@ -351,7 +380,11 @@ impl DueMessageDeliverer {
         Ok(end)
     }
 
-    fn append(&self, messages: &[DueMessage<'_>]) -> Result<u64, DueMessageDeliveryError> {
+    fn append(
+        &self,
+        messages: &[DueMessage<'_>],
+        progress: Option<&DeliveryProgress>,
+    ) -> Result<u64, DueMessageDeliveryError> {
         if messages.is_empty() {
             return Ok(0);
         }
@@ -370,7 +403,11 @@ impl DueMessageDeliverer {
             .zip(&queues)
             .map(|(message, queue)| message.put(queue))
             .collect();
-        let appended = self.store.append_with(self.priority(&messages[0]), &puts)?;
+        let priority = self.priority(&messages[0]);
+        let appended = match progress {
+            Some(progress) => self.state_log.append_delivery(priority, &puts, progress)?,
+            None => self.store.append_with(priority, &puts)?,
+        };
         self.store.drive();
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
         let of_same_topic =

@@ -8,9 +8,9 @@
 //!
 //! Only a master delivers, or a slave that acts for its master ([`DueMessageDestination`]).
 //!
-//! The offsets of delivered messages are stored in `config/delayOffset.json`, but only when the
-//! delivered messages are on disk and visible to consumers. So after a crash of the machine or the
-//! loss of a leader, a message may be delivered twice, but none is lost.
+//! Each batch is appended together with the offset behind it ([`crate::state_log`]), from which the
+//! next master continues. `config/delayOffset.json` is for Apache's broker, and for a state that
+//! does not follow from the log. It gets only offsets whose messages are on disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -31,6 +31,7 @@ use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
+use crate::state_log::DeliveryProgress;
 
 /// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
 /// be changed while the thread sleeps.
@@ -123,6 +124,8 @@ struct DelayLevelProgress {
     /// End of the last delivered message in the log.
     end: u64,
     dirty: bool,
+    /// The offsets come from the state log and are not in the file yet.
+    is_logged_only: bool,
     /// Content for the file, which is saved once the log is on disk up to this position. It is
     /// fixed beforehand, because under steady traffic the newest delivery is never on disk.
     checkpoint: Option<(u64, String)>,
@@ -284,15 +287,35 @@ impl ScheduleMessageService {
         delivered.encode()
     }
 
+    /// The offsets of all levels.
+    pub fn delivery_progress(&self) -> DeliveryProgress {
+        DeliveryProgress::of_levels(self.delivered.lock().offsets.clone())
+    }
+
+    /// Replaces the table by that of the state log.
+    pub fn apply_logged(&self, offsets: &DelayOffsets) {
+        let mut delivered = self.delivered.lock();
+        if delivered.offsets != *offsets || delivered.readable != *offsets {
+            delivered.replace(offsets.clone());
+            delivered.is_logged_only = true;
+        }
+    }
+
+    /// Saves what [`Self::apply_logged`] has changed.
+    pub fn persist_logged(&self) {
+        let mut delivered = self.delivered.lock();
+        if std::mem::take(&mut delivered.is_logged_only) {
+            self.saver.save(self.path.clone(), delivered.encode());
+        }
+    }
+
     /// Replaces the table by the master's (45).
     pub fn sync_from_master(&self, wrapper: DelayOffsetSerializeWrapper) {
         let mut delivered = self.delivered.lock();
         if delivered.offsets == wrapper.offset_table {
             return;
         }
-        delivered.readable.clone_from(&wrapper.offset_table);
-        delivered.replaced();
-        delivered.offsets = wrapper.offset_table;
+        delivered.replace(wrapper.offset_table);
         delivered.version = wrapper.data_version.unwrap_or_default();
         self.saver.save(self.path.clone(), delivered.encode());
     }
@@ -367,8 +390,8 @@ impl ScheduleMessageService {
     pub fn roll_back(&self) {
         let mut delivered = self.delivered.lock();
         delivered.mark_visible(self.store.confirm_offset());
-        delivered.offsets = delivered.readable.clone();
-        delivered.replaced();
+        let readable = delivered.readable.clone();
+        delivered.replace(readable);
         delivered.dirty = true;
     }
 
@@ -402,6 +425,8 @@ impl ScheduleMessageService {
                     }
                 }
             }
+            // Messages that were dropped have left no record.
+            self.delivery.note_progress(&self.delivery_progress());
             let monotonic = self.clock.monotonic();
             if monotonic >= persist_at && self.delivered.lock().checkpoint.is_none() {
                 self.take_checkpoint();
@@ -496,7 +521,8 @@ impl ScheduleMessageService {
             next = DelayLevelNextStep::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
-        let end = self.deliver(&due, target)?;
+        let progress = DeliveryProgress::of_levels([(level, offset + count)]);
+        let end = self.deliver(&due, &progress, target)?;
         self.advance(level, offset + count, end, era);
         Ok(if matches!(next, DelayLevelNextStep::At(_)) {
             next
@@ -534,6 +560,7 @@ impl ScheduleMessageService {
     fn deliver(
         &self,
         places: &[(u64, u32)],
+        progress: &DeliveryProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let mut bytes = Vec::new();
@@ -545,16 +572,13 @@ impl ScheduleMessageService {
                 continue;
             };
             match MessageRecordView::parse(&bytes[record]) {
-                Ok(record) => due.extend(DueMessageDeliverer::restore(
-                    record,
-                    record.properties.into(),
-                )),
+                Ok(record) => due.extend(self.delivery.restore(record, record.properties.into())),
                 Err(error) => {
                     tracing::error!(%error, "a delayed message cannot be read; dropped");
                 }
             }
         }
-        self.delivery.deliver(&due, target)
+        self.delivery.deliver(&due, progress, target)
     }
 
     fn advance(&self, level: i32, offset: i64, end: u64, era: u64) {
@@ -581,7 +605,9 @@ impl DelayLevelProgress {
         }
     }
 
-    fn replaced(&mut self) {
+    fn replace(&mut self, offsets: DelayOffsets) {
+        self.readable.clone_from(&offsets);
+        self.offsets = offsets;
         self.unconfirmed.clear();
         self.checkpoint = None;
         self.end = 0;

@@ -3,12 +3,12 @@
 //!
 //! On every member of a group one thread reads the timer topic into the [`TimerIndex`]. On the
 //! master it also delivers: it sleeps until the next message is due, or until a timer message
-//! arrives. A slave asks its master for its progress (request 60), and continues from there when it
-//! becomes master, or when it acts for its master ([`DueMessageDestination`]).
+//! arrives. A slave that acts for its master delivers, too ([`DueMessageDestination`]).
 //!
-//! Progress is stored only when the delivered messages are visible and on disk, so none is lost.
-//! After `kill -9`, a power cut or a change of the master, messages that were delivered since the
-//! last stored progress are delivered again.
+//! Each batch is appended together with the progress behind it ([`crate::state_log`]), from which
+//! the next master continues. The files beside the index say how far the index is complete. They
+//! get only progress whose messages are on disk, and count alone while the state does not follow
+//! from the log, as on the slave of one of Apache's masters, which asks for it (request 60).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -34,6 +34,7 @@ use super::delivery::{
     BATCH_MESSAGES, DueMessage, DueMessageDeliverer, DueMessageDeliveryError,
     DueMessageDestination, batch_len,
 };
+use crate::state_log::DeliveryProgress;
 
 /// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
 /// be changed while the thread sleeps.
@@ -117,6 +118,15 @@ pub struct PeerTimerProgress {
 }
 
 impl PeerTimerProgress {
+    /// Progress from the state log, which lies behind the messages that it counts.
+    pub fn logged(progress: TimerProgress) -> Self {
+        Self {
+            progress,
+            end: 0,
+            from_master: true,
+        }
+    }
+
     /// Our brokers append their exact progress to upstream's fields. `end` is used for other
     /// brokers.
     pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
@@ -244,7 +254,8 @@ impl TimerMessageService {
         }
     }
 
-    /// Uses the progress of another member, unless this broker delivers itself.
+    /// Uses the progress of another member. While this broker delivers, it waits for the end of
+    /// that.
     pub fn apply_peer_progress(&self, heard: PeerTimerProgress) {
         self.wake(|signal| match signal.heard {
             Some(known) if heard.is_behind(&known.progress) => {}
@@ -328,16 +339,67 @@ impl TimerMessageService {
         (late.max(0) / 1000, unread.max(0))
     }
 
-    /// The number of messages that are not delivered yet. `None` while the index is not open.
+    /// The number of messages that are still to be delivered, or more while records are not in the
+    /// index yet. `None` while the index is not open or cannot be read. Reads the whole index.
     pub fn undelivered(&self) -> Option<i64> {
-        let index = self.index.lock();
-        let indexed = match &*index {
-            Some(index) => index.waiting().into_values().sum(),
-            None if self.settings.enabled => return None,
-            None => 0,
+        if !self.settings.enabled {
+            return Some(0);
+        }
+        // Read first, so that a record that is indexed meanwhile is not missed.
+        let unread = self.delivery_lag().1;
+        let progress = *self.progress.lock();
+        let mut waiting = 0;
+        let mut slot: Vec<TimerIndexEntry> = Vec::new();
+        let count = |unit: TimerIndexEntry| {
+            if slot.last().is_some_and(|last| last.due_ms != unit.due_ms) {
+                waiting += self.count_deliverable(std::mem::take(&mut slot), &progress);
+            }
+            slot.push(unit);
+            Ok(())
         };
+        let index = self.index.lock();
+        index
+            .as_ref()?
+            .for_each(progress.read_time_ms, count)
+            .ok()?;
         drop(index);
-        Some(indexed + self.delivery_lag().1)
+        Some(waiting + self.count_deliverable(slot, &progress) + unread)
+    }
+
+    /// The number of messages that the delivery of a slot with these units would store.
+    fn count_deliverable(&self, units: Vec<TimerIndexEntry>, progress: &TimerProgress) -> i64 {
+        let due_ms = units.first().map_or(0, |unit| unit.due_ms);
+        let slot = self.open_slot(due_ms, units, progress);
+        let mut count = slot.units.len();
+        if !slot.cancellations.is_empty() || self.delivery.has_deletions() {
+            self.for_each_record(slot.units.iter(), |record| {
+                let is_dropped = slot.cancellations.covers(record.properties)
+                    || self.delivery.is_of_deleted_topic(record);
+                count -= usize::from(is_dropped);
+            });
+        }
+        i64::try_from(count).unwrap_or(i64::MAX)
+    }
+
+    /// Calls `each` with the records of these units that can be read.
+    fn for_each_record<'a>(
+        &self,
+        units: impl Iterator<Item = &'a TimerIndexEntry>,
+        mut each: impl FnMut(&MessageRecordView<'_>),
+    ) {
+        let places: Vec<_> = units.map(place).collect();
+        let (mut rest, mut bytes) = (places.as_slice(), Vec::new());
+        while !rest.is_empty() {
+            let (batch, others) = rest.split_at(batch_len(rest.iter().map(|place| place.1)));
+            rest = others;
+            bytes.clear();
+            let records = self.store.read_records(batch, &mut bytes);
+            for record in records.into_iter().flatten() {
+                if let Ok(record) = MessageRecordView::parse(&bytes[record]) {
+                    each(&record);
+                }
+            }
+        }
     }
 
     /// The number of waiting messages of each of these topics that has any. The index contains only
@@ -498,6 +560,7 @@ impl TimerMessageService {
             target: None,
             to_copy: VecDeque::new(),
             copied_until: 0,
+            horizon: None,
         })
     }
 
@@ -520,24 +583,26 @@ impl TimerMessageService {
     ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
         let (target, in_doubt, heard, expiring, begins_at) = {
             let mut signal = self.signal.lock();
+            if signal.target.is_none() || signal.begins_at.is_some() {
+                // The delivery has ended, even if it has begun again since.
+                work.target = None;
+            }
             (
                 signal.target.clone(),
                 std::mem::take(&mut signal.in_doubt),
-                signal.heard.take(),
+                signal.heard.take_if(|_| work.target.is_none()),
                 signal.expiring.take(),
                 signal.begins_at.take(),
             )
         };
-        if let Some(end) = begins_at {
-            work.rewind_to(end);
-        }
         if in_doubt {
             work.settle(self.store.confirm_offset());
             self.resume_from(work, work.settled.1)?;
         }
         // Older progress is kept until the local log reaches it. Under load newer progress would
         // always be too far ahead.
-        work.unproven = work.unproven.or(heard);
+        let proven = heard.filter(|heard| heard.end <= self.store.confirm_offset());
+        work.unproven = proven.or(work.unproven).or(heard);
         if let Some(heard) = work.unproven
             && heard.end <= self.store.confirm_offset()
         {
@@ -546,6 +611,9 @@ impl TimerMessageService {
                 work.heard = heard.progress;
                 self.sync_from_master(work)?;
             }
+        }
+        if let Some(end) = begins_at {
+            work.rewind_to(end);
         }
         let delivers = target.is_some();
         if delivers && work.target.is_none() {
@@ -562,11 +630,21 @@ impl TimerMessageService {
         if delivers && now + SMALL_STEP_MS < work.progress.read_time_ms {
             self.clock_set_back(work, now)?;
         }
+        let queue = self.store.find_queue(TIMER_TOPIC, 0);
+        let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
+        let (horizon, complete_until) = *work.horizon.get_or_insert((end, now));
         let more = self.index_arrivals(work, now)?;
-        let mut next = match work.target.clone() {
-            Some(target) => self.deliver_due(work, now, &target)?,
-            None => TimerThreadNextStep::Idle,
-        };
+        let mut next = TimerThreadNextStep::Idle;
+        // Otherwise the arrival of the missing records wakes this thread.
+        if work.cursor.max(min) >= horizon.min(end) {
+            work.horizon = None;
+            if let Some(target) = work.target.clone() {
+                next = self.deliver_due(work, complete_until.min(now), now, &target)?;
+            }
+        }
+        if is_master && end > 0 {
+            self.delivery.note_progress(&work.to_log(work.progress));
+        }
         if more {
             next = TimerThreadNextStep::Again;
         }
@@ -625,6 +703,7 @@ impl TimerMessageService {
         work.unsettled.clear();
         work.checkpoint = None;
         work.slot = None;
+        work.horizon = None;
         work.to_copy.clear();
         work.progress = progress;
         work.cursor = work.cursor.min(progress.queue_offset);
@@ -728,44 +807,48 @@ impl TimerMessageService {
         let mut due = Vec::with_capacity(late.len());
         for record in late {
             match MessageRecordView::parse(record) {
-                Ok(record) => due.extend(restore(record, now)),
+                Ok(record) => due.extend(self.restore(record, now)),
                 Err(error) => tracing::error!(%error, "a timer message cannot be read; dropped"),
             }
         }
-        let end = match &work.target {
-            Some(target) => self.delivery.deliver(&due, target)?,
-            None => 0,
-        };
-        self.with_index(|index| index.add(&waiting))?;
-        work.cursor = from + i64::try_from(places.len()).unwrap_or(0);
-        let (last, size) = places[places.len() - 1];
-        work.last = Some((work.cursor - 1, last));
+        let cursor = from + i64::try_from(places.len()).unwrap_or(0);
         let queue_offset = match work.target {
-            Some(_) => work.cursor,
-            None => work.cursor.min(work.heard.queue_offset),
+            Some(_) => cursor,
+            None => cursor.min(work.heard.queue_offset),
         };
         let progress = TimerProgress {
             queue_offset: queue_offset.max(work.progress.queue_offset),
             ..work.progress
         };
+        let end = match &work.target {
+            Some(target) => self
+                .delivery
+                .deliver(&due, &work.to_log(progress), target)?,
+            None => 0,
+        };
+        self.with_index(|index| index.add(&waiting))?;
+        work.cursor = cursor;
+        let (last, size) = places[places.len() - 1];
+        work.last = Some((cursor - 1, last));
         work.advance(end.max(last + u64::from(size)), progress);
         Ok(work.cursor < max)
     }
 
-    /// Delivers one batch of due messages.
+    /// Delivers one batch of the messages that are due at the time `complete_until`.
     fn deliver_due(
         &self,
         work: &mut TimerWorkerState,
+        complete_until: i64,
         now: i64,
         target: &DueMessageDestination,
     ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
-        let until = now - precision;
+        let until = complete_until - precision;
         let mut slot = match work.slot.take() {
             Some(slot) => slot,
             None => match self.with_index(|index| index.take_due(until))? {
-                Some((due_ms, units)) => self.open_slot(due_ms, units, &work.progress)?,
+                Some((due_ms, units)) => self.open_slot(due_ms, units, &work.progress),
                 None => {
                     let next = self.with_index(|index| Ok(index.next()))?;
                     return Ok(next.map_or(TimerThreadNextStep::Idle, |next| {
@@ -774,29 +857,29 @@ impl TimerMessageService {
                 }
             },
         };
-        let delivered = self.deliver_batch(&mut slot, now, target);
-        let progress = TimerProgress {
-            queue_offset: work.progress.queue_offset,
-            ..match slot.units.get(slot.at) {
-                Some(next) => TimerProgress {
-                    read_time_ms: slot.due_ms,
-                    delivered_below: next.phy_offset,
-                    queue_offset: 0,
-                },
-                None => TimerProgress {
-                    read_time_ms: slot.due_ms + precision,
-                    ..TimerProgress::default()
-                },
-            }
+        let count = batch_len(slot.units[slot.at..].iter().map(|unit| unit.size));
+        let (read_time_ms, delivered_below) = match slot.units.get(slot.at + count) {
+            Some(next) => (slot.due_ms, next.phy_offset),
+            None => (slot.due_ms + precision, 0),
         };
+        let progress = if read_time_ms >= work.progress.read_time_ms {
+            TimerProgress {
+                read_time_ms,
+                delivered_below,
+                ..work.progress
+            }
+        } else {
+            work.progress
+        };
+        let delivered = self.deliver_batch(&slot, count, now, &work.to_log(progress), target);
+        if let Ok(end) = delivered {
+            slot.at += count;
+            work.advance(end, progress);
+        }
         if slot.at < slot.units.len() {
             work.slot = Some(slot);
         }
-        let end = delivered?;
-        if progress.read_time_ms >= work.progress.read_time_ms {
-            work.advance(end, progress);
-        }
-        Ok(TimerThreadNextStep::Again)
+        delivered.map(|_| TimerThreadNextStep::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
@@ -805,7 +888,7 @@ impl TimerMessageService {
         due_ms: i64,
         units: Vec<TimerIndexEntry>,
         progress: &TimerProgress,
-    ) -> Result<TimerSlot, DueMessageDeliveryError> {
+    ) -> TimerSlot {
         let has = |kind| units.iter().any(|unit| unit.kind == kind);
         let (has_deleted, has_rolled) =
             (has(TimerRecordKind::Delete), has(TimerRecordKind::Rolled));
@@ -813,41 +896,31 @@ impl TimerMessageService {
         if has_deleted || has_rolled {
             let wanted =
                 |unit: &&TimerIndexEntry| has_rolled || unit.kind == TimerRecordKind::Delete;
-            let places: Vec<_> = units.iter().filter(wanted).map(place).collect();
-            let mut bytes = Vec::new();
-            for places in places.chunks(BATCH_MESSAGES) {
-                bytes.clear();
-                let records = self.store.read_records(places, &mut bytes);
-                for record in records.into_iter().flatten() {
-                    if let Ok(record) = MessageRecordView::parse(&bytes[record]) {
-                        cancellations.add(record.properties);
-                    }
-                }
-            }
+            self.for_each_record(units.iter().filter(wanted), |record| {
+                cancellations.add(record.properties);
+            });
         }
         let is_open = |unit: &TimerIndexEntry| {
             unit.kind != TimerRecordKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
         };
-        Ok(TimerSlot {
+        TimerSlot {
             due_ms,
             units: units.into_iter().filter(is_open).collect(),
             at: 0,
             cancellations,
-        })
+        }
     }
 
+    /// Delivers the next `count` messages of a slot. `progress` includes them.
     fn deliver_batch(
         &self,
-        slot: &mut TimerSlot,
+        slot: &TimerSlot,
+        count: usize,
         now: i64,
+        progress: &DeliveryProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
-        let places: Vec<_> = slot.units[slot.at..]
-            .iter()
-            .take(BATCH_MESSAGES)
-            .map(place)
-            .collect();
-        let places = &places[..batch_len(places.iter().map(|place| place.1))];
+        let places: &Vec<_> = &slot.units[slot.at..][..count].iter().map(place).collect();
         let mut bytes = Vec::new();
         let records = self.store.read_records(places, &mut bytes);
         let (mut due, mut gone) = (Vec::with_capacity(records.len()), 0);
@@ -861,7 +934,7 @@ impl TimerMessageService {
             };
             match record.filter(is_due) {
                 Some(record) if !slot.cancellations.covers(record.properties) => {
-                    due.extend(restore(record, now))
+                    due.extend(self.restore(record, now))
                 }
                 Some(_) => {}
                 None => gone += 1,
@@ -870,9 +943,21 @@ impl TimerMessageService {
         if gone > 0 {
             tracing::error!(gone, "timer messages that are due are gone from the log");
         }
-        let end = self.delivery.deliver(&due, target)?;
-        slot.at += places.len();
-        Ok(end)
+        self.delivery.deliver(&due, progress, target)
+    }
+
+    /// The message as consumers get it.
+    fn restore<'a>(&self, record: MessageRecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
+        let mut properties = record.properties.to_vec();
+        if record.property(TIMER_ROLLED_FROM).is_some() {
+            remove_property(&mut properties, TIMER_ROLLED_FROM);
+        }
+        let mut set = |name, time: i64| {
+            set_property(&mut properties, name, time.to_string().as_bytes());
+        };
+        set(TIMER_ENQUEUE_MS, record.store_timestamp);
+        set(TIMER_DEQUEUE_MS, now);
+        self.delivery.restore(record, Cow::Owned(properties))
     }
 
     /// Finds the waiting messages of a part of the log that should be deleted.
@@ -925,6 +1010,11 @@ impl TimerMessageService {
                 roll_times(record.properties).saturating_add(1).to_string(),
             );
             set(TIMER_ROLLED_FROM, position.to_string());
+            if self.delivery.is_of_deleted_topic(&record) {
+                // The copy would lie behind the deletion. This one only replaces the original in
+                // the index, and is never delivered, like a recall.
+                set(TIMER_DEL_UNIQKEY, format!("deleted at {position}"));
+            }
             let properties = Cow::Owned(properties);
             copies.push(DueMessageDeliverer::message(
                 TIMER_TOPIC,
@@ -933,9 +1023,7 @@ impl TimerMessageService {
                 properties,
             ));
         }
-        let end = self
-            .delivery
-            .deliver(&copies, &DueMessageDestination::OwnLog)?;
+        let end = self.delivery.store(&copies, None)?;
         work.to_copy.drain(..count);
         work.copied_until = work.copied_until.max(end);
         Ok(())
@@ -1047,20 +1135,6 @@ impl TimerMessageService {
 /// Interval in which waiting progress is checked.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The message as consumers get it.
-fn restore<'a>(record: MessageRecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
-    let mut properties = record.properties.to_vec();
-    if record.property(TIMER_ROLLED_FROM).is_some() {
-        remove_property(&mut properties, TIMER_ROLLED_FROM);
-    }
-    let mut set = |name, time: i64| {
-        set_property(&mut properties, name, time.to_string().as_bytes());
-    };
-    set(TIMER_ENQUEUE_MS, record.store_timestamp);
-    set(TIMER_DEQUEUE_MS, now);
-    DueMessageDeliverer::restore(record, Cow::Owned(properties))
-}
-
 fn place(unit: &TimerIndexEntry) -> (u64, u32) {
     (unit.phy_offset, unit.size)
 }
@@ -1110,8 +1184,12 @@ impl TimerCancellations {
         }
     }
 
+    fn is_empty(&self) -> bool {
+        self.recalled.is_empty() && self.rolled.is_empty()
+    }
+
     fn covers(&self, properties: &[u8]) -> bool {
-        if self.recalled.is_empty() && self.rolled.is_empty() {
+        if self.is_empty() {
             return false;
         }
         Self::key(properties, property::UNIQ_KEY).is_some_and(|key| {
@@ -1158,6 +1236,9 @@ struct TimerWorkerState {
     to_copy: VecDeque<TimerIndexEntry>,
     /// End of the last copy.
     copied_until: u64,
+    /// The end of the timer topic at some time, and that time. Slots up to that time are delivered
+    /// when the index has reached that end, because it then has all their recalls.
+    horizon: Option<(i64, i64)>,
 }
 
 impl TimerWorkerState {
@@ -1173,8 +1254,18 @@ impl TimerWorkerState {
         }
     }
 
+    /// Progress as the state log gets it. This broker may still be indexing records that the last
+    /// master had handled.
+    fn to_log(&self, progress: TimerProgress) -> DeliveryProgress {
+        DeliveryProgress::of_timers(TimerProgress {
+            queue_offset: progress.queue_offset.max(self.heard.queue_offset),
+            ..progress
+        })
+    }
+
     /// Corrects progress that belongs to a longer log than this one.
     fn rewind_to(&mut self, end: TimerTopicEnd) {
+        self.heard.queue_offset = self.heard.queue_offset.min(end.queue_offset);
         let offset = self.progress.queue_offset.max(self.cursor);
         if offset <= end.queue_offset {
             return;

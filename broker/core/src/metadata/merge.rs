@@ -54,6 +54,17 @@ pub fn offsets(
     kept
 }
 
+/// The offset that follows from one that was committed to a slave and from the master's, if the
+/// master logs its offsets. `base` is the master's offset that the slave knew at that time. Such a
+/// master has not lost any, so a lower one means a reset or a deletion, which ends the slave's.
+pub fn with_logged(offset: i64, base: i64, master: Option<i64>) -> Option<i64> {
+    if master.unwrap_or(NO_OFFSET) < base {
+        master
+    } else {
+        Some(committed(offset, base, master))
+    }
+}
+
 /// Chooses between an offset that was committed to a slave and the master's. `base` is the master's
 /// offset that the slave knew at that time. If the master's offset has changed since, the group has
 /// also read there, and the higher one is right. Otherwise the slave's is right, even if it is
@@ -72,9 +83,11 @@ fn committed(offset: i64, base: i64, master: Option<i64>) -> i64 {
 /// master's own table, and the newer version is right, even if offsets are lower. Several commits
 /// share a version, so with equal versions the higher offset is right. A stock slave does not
 /// report which offsets were committed to it, so its higher offsets are kept.
+///
+/// `version` is `None` if the master's table follows from the log. No copy of it is newer then.
 pub fn returning_master_offsets(
     own: &mut OffsetTable,
-    version: i64,
+    version: Option<i64>,
     slaves: &[ConsumerOffsetSerializeWrapper],
 ) {
     let counter = |slave: &ConsumerOffsetSerializeWrapper| {
@@ -88,7 +101,7 @@ pub fn returning_master_offsets(
     };
     for slave in &slaves {
         let age = match slave.slave_commit_table {
-            Some(_) => counter(slave).cmp(&version),
+            Some(_) => version.map_or(Ordering::Less, |version| counter(slave).cmp(&version)),
             None => Ordering::Equal,
         };
         for (key, queues) in &slave.offset_table {
@@ -110,8 +123,12 @@ pub fn returning_master_offsets(
             for (queue, told) in queues {
                 if let Some(base) = base(slave, key, *queue) {
                     let queues = own.entry(key.clone()).or_default();
-                    let offset = committed(*told, base, queues.get(queue).copied());
-                    queues.insert(*queue, offset);
+                    let master = queues.get(queue).copied();
+                    let offset = match version {
+                        Some(_) => Some(committed(*told, base, master)),
+                        None => with_logged(*told, base, master),
+                    };
+                    queues.extend(offset.map(|offset| (*queue, offset)));
                 }
             }
         }
@@ -202,6 +219,23 @@ mod tests {
     }
 
     #[test]
+    fn a_master_that_logs_its_offsets_takes_only_what_was_committed_since_its_last_reset() {
+        for (own, slave, offset) in [
+            (Some(10), slave(9, 50, Some(10)), Some(50)),
+            (None, slave(9, 50, Some(NO_OFFSET)), Some(50)),
+            // The slave has missed a reset, or a deletion.
+            (Some(0), slave(9, 100, None), Some(0)),
+            (Some(0), slave(9, 110, Some(100)), Some(0)),
+            (None, slave(9, 110, Some(100)), None),
+        ] {
+            let queue = OffsetsByQueue::from_iter(own.map(|own| (0, own)));
+            let mut table = OffsetTable::from([("T@G".to_owned(), queue)]);
+            returning_master_offsets(&mut table, None, std::slice::from_ref(&slave));
+            assert_eq!(table["T@G"].get(&0).copied(), offset, "{own:?} {slave:?}");
+        }
+    }
+
+    #[test]
     fn a_returning_master_goes_on_where_the_group_is() {
         let stock = |version, offset| ConsumerOffsetSerializeWrapper {
             slave_commit_table: None,
@@ -241,7 +275,7 @@ mod tests {
             if let Some(own) = own {
                 table.insert("T@G".to_owned(), queues(&[(0, own)]));
             }
-            returning_master_offsets(&mut table, 3, &slaves);
+            returning_master_offsets(&mut table, Some(3), &slaves);
             let found = table.get("T@G").and_then(|queues| queues.get(&0)).copied();
             assert_eq!(found, offset, "{own:?} {slaves:?}");
         }

@@ -1,5 +1,5 @@
 //! Which groups consume a topic with pulls and which with pops (5.x), stored in
-//! `config/messageRequestMode.json`. Slaves copy the table (402).
+//! `config/messageRequestMode.json`. Changes go through [`crate::state_log`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -42,13 +42,31 @@ impl MessageRequestModeManager {
         groups.get(group).cloned()
     }
 
+    /// All decisions.
+    pub fn rows(&self) -> Vec<SetMessageRequestModeRequestBody> {
+        let table = self.table.lock();
+        let topics = table.message_request_mode_map.values();
+        topics.flat_map(|groups| groups.values().cloned()).collect()
+    }
+
     /// Decides how a group consumes a topic.
-    pub fn set(&self, mode: SetMessageRequestModeRequestBody) {
+    pub(crate) fn set(&self, mode: SetMessageRequestModeRequestBody) {
         let mut table = self.table.lock();
-        let topics = &mut table.message_request_mode_map;
-        let groups = topics.entry(mode.topic.clone()).or_default();
-        groups.insert(mode.consumer_group.clone(), mode);
+        insert(&mut table, mode);
         self.save(&table);
+    }
+
+    /// Replaces all decisions. Of two for the same group and topic, the later one counts.
+    pub(crate) fn replace(&self, modes: Vec<SetMessageRequestModeRequestBody>) {
+        let mut table = MessageRequestModeSerializeWrapper::default();
+        modes.into_iter().for_each(|mode| insert(&mut table, mode));
+        self.sync_from_master(table);
+    }
+
+    pub(crate) fn remove(&self, is_removed: impl Fn(&SetMessageRequestModeRequestBody) -> bool) {
+        let mut modes = self.rows();
+        modes.retain(|mode| !is_removed(mode));
+        self.replace(modes);
     }
 
     /// Replaces the table by the master's.
@@ -66,4 +84,10 @@ impl MessageRequestModeManager {
             Err(error) => tracing::error!(%error, "cannot encode the request modes"),
         }
     }
+}
+
+fn insert(table: &mut MessageRequestModeSerializeWrapper, mode: SetMessageRequestModeRequestBody) {
+    let topics = &mut table.message_request_mode_map;
+    let groups = topics.entry(mode.topic.clone()).or_default();
+    groups.insert(mode.consumer_group.clone(), mode);
 }

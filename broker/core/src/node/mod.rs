@@ -247,9 +247,9 @@ impl BrokerNode {
         self.may_be_followed.load(Ordering::Acquire)
     }
 
-    /// From now on slaves may connect.
-    pub fn allow_slaves(&self) {
-        self.may_be_followed.store(true, Ordering::Release);
+    /// Sets what [`Self::accepts_slaves`] returns.
+    pub fn allow_slaves(&self, allowed: bool) {
+        self.may_be_followed.store(allowed, Ordering::Release);
     }
 
     /// `brokerIP1:listenPort`, as registered.

@@ -9,7 +9,7 @@ use remoting::Connection;
 use store::MessageArrival;
 use tokio::sync::Notify;
 
-use crate::metadata::topic::TopicTable;
+use crate::metadata::topic::{TopicTable, needs_settings};
 
 /// Limit of unknown topics that are noted. Others are found in the next round.
 const MAX_UNKNOWN_TOPICS: usize = 1_024;
@@ -47,7 +47,7 @@ impl MetadataSyncState {
                 continue;
             }
             last = Some(topic);
-            if topics.get(topic).is_none() && !store::is_light_queue(topic) {
+            if topics.get(topic).is_none() && needs_settings(topic) {
                 let mut unknown = self.unknown.lock();
                 if unknown.len() < MAX_UNKNOWN_TOPICS && unknown.insert(topic.into()) {
                     self.wanted.notify_one();

@@ -1,6 +1,7 @@
 //! Half messages of a group without a master. A slave sends every open one to another master, where
-//! it becomes a new half message and the producer is asked. Its log stays unchanged, so the only
-//! trace is the committed offset of the half queue, which a returning master takes over.
+//! it becomes a new half message and the producer is asked. Its log stays unchanged. A returning
+//! master takes over the list of what was sent, and the committed offset of the half queue, which
+//! is all that survives a restart of the slave.
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use broker_core::transaction::HalfMessageOffsets;
 use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
+use crate::messaging::half_queue::is_of_deleted_topic;
 use crate::messaging::transactions::HalfMessage;
 
 /// Interval in which half messages that no other master has taken are sent again.
@@ -87,15 +89,19 @@ impl TransactionCheckService {
                     }
                 }
             }
-            let halves: Vec<_> = records
+            let (deleted, halves): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|r| HalfMessage::parse(r))
-                .collect();
+                .partition(|half| is_of_deleted_topic(&self.state, half));
+            for half in deleted {
+                table.finish(half.offset, end);
+            }
             let messages: Vec<_> = halves.iter().map(outgoing).collect();
             for (half, outcome) in halves.iter().zip(others.send(&messages)) {
                 match outcome {
                     Ok(()) => {
                         table.finish(half.offset, end);
+                        table.record_escaped(half.offset.own..half.offset.own + 1);
                     }
                     Err(reason) if result.is_ok() => result = Err(reason),
                     Err(_) => {}

@@ -13,9 +13,10 @@ impl ConsumeQueueStore {
             return Ok(queue.clone());
         }
         let mut slot = slot.write();
-        if let LazyConsumeQueue::Loaded(queue) = &*slot {
-            return Ok(queue.clone());
-        }
+        let end_if_empty = match &*slot {
+            LazyConsumeQueue::Loaded(queue) => return Ok(queue.clone()),
+            LazyConsumeQueue::Listed { end_if_empty } => *end_if_empty,
+        };
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
         let expected = self.expected.lock().remove(&(topic.to_owned(), queue_id));
@@ -24,6 +25,16 @@ impl ConsumeQueueStore {
         }
         if expected.is_some_and(|expected| queue.max_offset() < expected.max) {
             self.rebuild(&queue)?;
+        }
+        if queue.min_offset() == queue.max_offset()
+            && queue.max_offset() < end_if_empty
+            && !queue.has_files()
+        {
+            let mut inner = queue.inner.lock();
+            (inner.written, inner.tail_start) = (end_if_empty, end_if_empty);
+            for offset in [&queue.min, &queue.max, &queue.next] {
+                offset.store(end_if_empty, Ordering::Release);
+            }
         }
         if let Some(listener) = self.on_load.get() {
             listener(&queue);

@@ -83,6 +83,10 @@ impl ConsumeQueue {
         self.mark(WATCHED, is_watched);
     }
 
+    pub(crate) fn has_files(&self) -> bool {
+        !self.inner.lock().files.is_empty()
+    }
+
     pub(crate) fn is_deleted(&self) -> bool {
         self.deleted.load(Ordering::Acquire)
     }

@@ -35,31 +35,57 @@ impl MessageStore {
     ) -> Result<AppendResult, PutError> {
         let mut encoded = SmallVec::<[_; 1]>::new();
         let result = self
-            .check_writable(priority, || {
-                messages
-                    .iter()
-                    .map(|m| m.body.len() + m.properties.len())
-                    .sum()
-            })
+            .check_writable(priority, || payload_bytes(messages))
             .map_err(PutError::from)
             .and_then(|()| self.encode(messages, self.config.max_message_size, &mut encoded))
             .and_then(|()| self.append_encoded(messages, &mut encoded, || Ok(())));
-        match &result {
-            Ok(appended) => {
-                self.counters
-                    .put_times
-                    .fetch_add(messages.len() as u64, Ordering::Relaxed);
-                self.counters
-                    .put_bytes
-                    .fetch_add(appended.end - appended.phy_offset, Ordering::Relaxed);
-            }
-            Err(_) => {
-                self.counters
-                    .put_failed
-                    .fetch_add(messages.len() as u64, Ordering::Relaxed);
-            }
-        }
+        let bytes = result.as_ref().map(|done| done.end - done.phy_offset);
+        self.count_puts(messages.len(), bytes.ok());
         result
+    }
+
+    /// Like [`MessageStore::append_with`], with a record of the broker's state behind the messages.
+    /// `maxMessageSize` does not apply to that record, and the statistics do not count it.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
+    pub fn append_with_state(
+        &self,
+        priority: DiskReservePriority,
+        messages: &[PutMessage<'_>],
+        state: PutMessage<'_>,
+    ) -> Result<AppendResult, PutError> {
+        let all = [messages, &[state]].concat();
+        let mut encoded = SmallVec::<[_; 1]>::new();
+        let result = self
+            .check_writable(priority, || payload_bytes(&all))
+            .map_err(PutError::from)
+            .and_then(|()| self.encode(messages, self.config.max_message_size, &mut encoded))
+            .and_then(|()| self.encode(&[state], usize::MAX, &mut encoded))
+            .and_then(|()| self.append_encoded(&all, &mut encoded, || Ok(())));
+        let bytes = result.as_ref().map(|done| {
+            let records = &done.records[..messages.len()];
+            records.iter().map(|record| u64::from(record.size)).sum()
+        });
+        self.count_puts(messages.len(), bytes.ok());
+        result
+    }
+
+    /// `bytes` is `None` if the messages were refused.
+    #[inline]
+    fn count_puts(&self, messages: usize, bytes: Option<u64>) {
+        let counters = &self.counters;
+        if let Some(bytes) = bytes {
+            counters
+                .put_times
+                .fetch_add(messages as u64, Ordering::Relaxed);
+            counters.put_bytes.fetch_add(bytes, Ordering::Relaxed);
+        } else {
+            counters
+                .put_failed
+                .fetch_add(messages as u64, Ordering::Relaxed);
+        }
     }
 
     /// Encodes the messages into `encoded`. The result is not returned by value, because records
@@ -357,6 +383,13 @@ impl MessageStore {
         self.debug_check();
         Ok(end)
     }
+}
+
+fn payload_bytes(messages: &[PutMessage<'_>]) -> usize {
+    messages
+        .iter()
+        .map(|message| message.body.len() + message.properties.len())
+        .sum()
 }
 
 /// Gives the last record its offsets in its light queues.

@@ -86,6 +86,8 @@ impl MessageStore {
         self.prepared.store(position, Ordering::Relaxed);
         self.write_target.store(position, Ordering::Relaxed);
         self.log.truncate(position)?;
+        // Whoever has read the count during the cut may also have read what was cut off.
+        self.cuts.fetch_add(1, Ordering::AcqRel);
         // Reset the saved offsets, because they may be beyond `position`.
         checkpoint.offsets.dispatched = self.confirm_offset();
         checkpoint.offsets.synced = 0;
@@ -211,7 +213,7 @@ impl MessageStore {
         Ok(())
     }
 
-    /// How many times visible records were cut off since the store was opened.
+    /// A number that grows before and after visible records are cut off.
     pub fn truncation_count(&self) -> u64 {
         self.cuts.load(Ordering::Acquire)
     }

@@ -227,7 +227,8 @@ fn a_deleted_topic_begins_anew_at_zero() {
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(small(dir.path()));
     assert_eq!(bodies(&store, "t", 0, 0), [b"new"]);
-    assert_eq!(store.clean_unused_topics(&|topic| topic == "other"), ["t"]);
+    assert_eq!(store.topics_except(|topic| topic == "other"), ["t"]);
+    store.delete_topic("t").unwrap();
 }
 
 #[test]

@@ -402,3 +402,38 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     assert_eq!(count(&rig), 26);
     rig.stop().await;
 }
+
+#[tokio::test]
+async fn a_recall_counts_however_many_records_have_to_be_indexed_before_it() {
+    let clock = Arc::new(AdjustableClock::default());
+    let start = || {
+        let builder = TestBroker::builder().clock(Arc::clone(&clock));
+        builder.config(|config| config.recall_message_enable = true)
+    };
+    let rig = start().start().await;
+    rig.admin.create_topic("T", 2).await;
+    rig.admin.create_group("G").await;
+    let recalled = send_request("T", 0, 2, &seconds(3_600), b"recalled");
+    let recalled = rig.admin.send(recalled).await;
+    for _ in 0..1_100 {
+        rig.admin.produce("T", 1, "other", &seconds(86_400)).await;
+    }
+    let handle = recalled.ext("recallHandle").unwrap();
+    let fields = [("topic", "T"), ("recallHandle", handle)];
+    rig.admin.ok(code::RECALL_MESSAGE, &fields).await;
+    rig.admin.produce("T", 0, "wanted", &seconds(3_700)).await;
+
+    // As after a restore, the index is built from the log when both messages are due.
+    let directory = rig.stop().await;
+    for name in ["timers", "timerlog"] {
+        std::fs::remove_dir_all(directory.path().join("store").join(name)).unwrap();
+    }
+    for name in ["timerwheel", "config/timercheck"] {
+        std::fs::remove_file(directory.path().join("store").join(name)).unwrap();
+    }
+    clock.set_forward(2 * HOUR);
+    let rig = start().directory(directory).start().await;
+    eventually("a delivery", async || delivered(&rig, "T", 0) > 0).await;
+    assert_eq!(bodies(&rig, "T", 0).await, ["wanted"]);
+    rig.stop().await;
+}

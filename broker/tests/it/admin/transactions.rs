@@ -524,3 +524,54 @@ async fn half_messages_of_4_9_are_taken_over() {
 async fn half_messages_of_5_3_are_taken_over() {
     take_over("5.3.3-killed").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_transaction_outlives_its_file() {
+    let rig = rig(|config| config.mapped_file_size_commit_log = 64 << 10).await;
+    prepare(&rig.admin, "open", "").await;
+    let filler = "x".repeat(40_000);
+    for _ in 0..3 {
+        rig.admin.produce("filler", 0, &filler, "").await;
+    }
+    let state = &rig.broker.state;
+    let old = std::time::SystemTime::now() - 100 * HOUR;
+    let first = rig
+        .directory
+        .path()
+        .join(format!("store/commitlog/{:020}", 0));
+    let first = std::fs::File::options().write(true).open(first).unwrap();
+    first.set_modified(old).unwrap();
+    eventually("the first file goes", async || {
+        state.store.delete_expired_now();
+        state.store.min_phy_offset() > 0
+    })
+    .await;
+
+    register_producer(&rig.admin).await;
+    state.update_config(often);
+    rig.admin
+        .until_asked(code::CHECK_TRANSACTION_STATE, 1)
+        .await;
+    let asked = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
+    end_transaction(&rig.admin, &HalfMessageRef::of_question(asked), COMMIT).await;
+    assert_eq!(body_at(&rig.admin, "T", 0).await, "open");
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_of_a_deleted_topic_does_not_reach_a_new_one() {
+    let rig = rig(|_| {}).await;
+    let half = prepare(&rig.admin, "old", "").await;
+    let fields = [("topic", "T")];
+    rig.admin.ok(code::DELETE_TOPIC_IN_BROKER, &fields).await;
+    rig.admin.create_topic("T", 1).await;
+    let refused = try_end_transaction(&rig.admin, &half, COMMIT).await;
+    assert_eq!(refused.code, response_code::TOPIC_NOT_EXIST);
+
+    let state = &rig.broker.state;
+    state.update_config(often);
+    eventually("it is dropped", async || state.half_messages.count(1) == 0).await;
+    assert_eq!(max_offset(&rig.admin, "RMQ_SYS_TRANS_HALF_TOPIC").await, 1);
+    assert_eq!(max_offset(&rig.admin, "T").await, 0);
+    rig.stop().await;
+}

@@ -191,6 +191,7 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
     .await;
     same_queues(&a, &b);
     // From now on this broker delivers the delayed messages.
+    b.state.prepare_to_lead();
     b.state.node.role.set(ReplicaRoleState {
         role: ReplicaRole::Master,
         broker_id: 0,

@@ -80,6 +80,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
         let body = format!("lost {n} {}", "x".repeat(3_000));
         TestClient::of(&master).sent(&body, SUCCESS).await;
     }
+    eventually("the slave has everything", async || level(&master, &slave)).await;
     let end = master.state.store.written();
     master.shutdown().await;
     lose_power(&directory, &earlier);
@@ -124,12 +125,15 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
         let body = format!("{n} {}", "x".repeat(3_000));
         TestClient::of(&master).sent(&body, SUCCESS).await;
     }
-    let end = master.state.store.written();
     let group = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
         .with_body(r#"{"groupName":"G","retryMaxTimes":3}"#.as_bytes().to_vec());
     assert_eq!(TestClient::of(&master).call(group).await.code, SUCCESS);
     master.state.metadata.offsets.commit("G", "T", 0, 7);
-    eventually("the slave has the tables", async || has_tables(&slave)).await;
+    eventually("the slave has the tables", async || {
+        has_tables(&slave) && level(&master, &slave)
+    })
+    .await;
+    let end = master.state.store.written();
     master.shutdown().await;
     std::fs::remove_dir_all(dir.path().join("master")).unwrap();
     let master = spawn_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;

@@ -306,7 +306,7 @@ async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
     while master.state.store.written() < 3 * SEGMENT as u64 {
         client.sent(&"x".repeat(4_000), 0).await;
     }
-    let end = master.state.store.written();
+    let end = harness::settled_log_end(&master);
     let last_file = end - end % SEGMENT as u64;
     let first_position = async |report: u64| -> Option<u64> {
         let mut stream = TcpStream::connect(master.state.node.ha_address())
@@ -344,7 +344,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     while master.state.store.written() < 2 * SEGMENT as u64 {
         client.sent(&"x".repeat(3_000), 0).await;
     }
-    let end = master.state.store.written();
+    let end = harness::settled_log_end(&master);
     let mut stream = TcpStream::connect(master.state.node.ha_address())
         .await
         .unwrap();

@@ -61,8 +61,10 @@ pub(crate) fn has_slave(master: &Broker) -> bool {
             .available(master.state.store.written(), 1 << 20)
 }
 
+/// Whether the slave `b` has the whole log of its master `a`.
 pub(crate) fn level(a: &Broker, b: &Broker) -> bool {
-    a.state.store.confirm_offset() == b.state.store.confirm_offset()
+    let end = harness::settled_log_end(a);
+    [a, b].map(|broker| broker.state.store.confirm_offset()) == [end; 2]
 }
 
 /// Checks that all bytes that both logs have are equal.

@@ -1,18 +1,23 @@
-//! Consumer offsets: `group → topic → queue → offset`, stored in `config/consumerOffset.json`.
+//! Consumer offsets: `group → topic → queue → offset`. The state log makes them durable and
+//! replicates them ([`crate::state_log`]); `config/consumerOffset.json` is written for Apache's
+//! broker.
 //!
-//! Two more tables exist only in memory: up to which offset each group has *pulled*, and the
-//! targets of resets on the broker (222). The next pull of a queue gets the target exactly once.
-//! Until then, commits for this queue are ignored.
+//! The target of a reset on the broker (222) waits for the next pull of its queue, which gets it
+//! exactly once. Until then, commits for this queue are ignored. Up to which offset each group has
+//! *pulled* is known only in memory.
+
+mod logged;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
+pub(crate) use self::logged::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
@@ -47,19 +52,8 @@ struct GroupTopicOffsets {
     /// On a slave: queues whose offset was committed here and that the master does not have yet,
     /// with the master's offset at that time.
     own: ConsumerOffsetsByQueue,
-}
-
-impl GroupTopicOffsets {
-    /// Returns the previous offset. `own`: the offset must be sent to the master.
-    fn set(&mut self, queue_id: i32, offset: i64, own: bool) -> Option<i64> {
-        let previous = self.committed.insert(queue_id, offset);
-        if own {
-            self.own
-                .entry(queue_id)
-                .or_insert(previous.unwrap_or(NO_OFFSET));
-        }
-        previous
-    }
+    /// On a master: queues whose offset or reset is not in the state log yet.
+    unlogged: BTreeSet<i32>,
 }
 
 /// An offset that was committed to a slave and that its master does not have yet.
@@ -88,6 +82,12 @@ pub struct ConsumerOffsetManager {
     is_copy: AtomicBool,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
     unchecked: Mutex<HashMap<Box<str>, UncheckedConsumerOffsets>>,
+    /// Groups and topics with [`GroupTopicOffsets::unlogged`] queues. Locked after a cell.
+    unlogged: Mutex<Vec<(Box<str>, Box<str>)>>,
+    /// See [`Self::state_log_offset`].
+    state_log_offset: Mutex<Option<i64>>,
+    /// Size of the file when it was last written.
+    file_bytes: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -152,7 +152,16 @@ impl ConsumerOffsetManager {
         wrapper: Option<ConsumerOffsetSerializeWrapper>,
         clock: Arc<dyn Clock>,
     ) -> Self {
+        let state_log_offset = wrapper.as_ref().map_or(Some(0), |file| {
+            let light = file.lmq_offset_table.clone().unwrap_or_default();
+            let sum = checksum(&file.offset_table, &light);
+            let (offset, _) = file.state_log.filter(|(_, saved)| *saved == sum)?;
+            Some(offset)
+        });
         let manager = Self {
+            unlogged: Mutex::default(),
+            state_log_offset: Mutex::new(state_log_offset),
+            file_bytes: AtomicUsize::new(0),
             path,
             is_split: false,
             clock,
@@ -171,8 +180,8 @@ impl ConsumerOffsetManager {
         manager
     }
 
-    /// Replaces the table by that of a file, or of a master (43).
-    pub fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
+    /// Replaces the table by that of a file.
+    fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
         let mut table: HashMap<Box<str>, ConsumerOffsetsByTopic> = HashMap::new();
         let mut own = wrapper.slave_commit_table.unwrap_or_default();
         let light = wrapper
@@ -212,14 +221,51 @@ impl ConsumerOffsetManager {
     }
 
     /// Sets whether the broker is master, so that this table is the original, or whether it copies
-    /// another one.
-    pub fn set_role(&self, master: bool) {
+    /// another one. A new master logs what was committed to it before.
+    pub(crate) fn set_role(&self, master: bool) {
         self.is_copy.store(!master, Ordering::Relaxed);
-        if master {
-            for cell in self.groups.read().values().flat_map(HashMap::values) {
-                cell.offsets.lock().own.clear();
+        if !master {
+            return self.cancel_correction();
+        }
+        for (group, topics) in self.groups.read().iter() {
+            for (topic, cell) in topics {
+                let mut offsets = cell.offsets.lock();
+                for queue_id in std::mem::take(&mut offsets.own).into_keys() {
+                    self.mark_unlogged((group, topic), &mut offsets, queue_id);
+                }
             }
         }
+    }
+
+    /// Sets an offset of this group and topic, so that it reaches the state log or the master.
+    /// Returns the previous one.
+    fn set(
+        &self,
+        key: (&str, &str),
+        offsets: &mut GroupTopicOffsets,
+        queue_id: i32,
+        offset: i64,
+    ) -> Option<i64> {
+        let previous = offsets.committed.insert(queue_id, offset);
+        if self.is_copy() {
+            let base = previous.unwrap_or(NO_OFFSET);
+            offsets.own.entry(queue_id).or_insert(base);
+        } else if previous != Some(offset) {
+            self.mark_unlogged(key, offsets, queue_id);
+        }
+        previous
+    }
+
+    /// Takes the waiting target of a reset of this group and topic.
+    fn end_reset(
+        &self,
+        key: (&str, &str),
+        offsets: &mut GroupTopicOffsets,
+        queue_id: i32,
+    ) -> Option<i64> {
+        let target = offsets.reset.remove(&queue_id)?;
+        self.mark_unlogged(key, offsets, queue_id);
+        Some(target)
     }
 
     /// Updates a slave's table from its master's (43). `seen` is the master's previous response,
@@ -242,6 +288,8 @@ impl ConsumerOffsetManager {
                 let told = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
                 let before = seen.map(|seen| seen.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
+                // Only the log says when a reset ends.
+                offsets.reset.clear();
                 let GroupTopicOffsets { committed, own, .. } = &mut *offsets;
                 let open = own.len();
                 let merged = merge::offsets(committed, own, before, told);
@@ -254,26 +302,30 @@ impl ConsumerOffsetManager {
                 }
             }
         }
-        if !emptied.is_empty() {
-            let mut groups = self.groups.write();
-            for (group, topic) in emptied {
-                let Some(topics) = groups.get_mut(&group) else {
-                    continue;
-                };
-                // There may have been another commit in between.
-                topics.retain(|name, cell| {
-                    *name != topic || !cell.offsets.lock().committed.is_empty()
-                });
-                if topics.is_empty() {
-                    groups.remove(&group);
-                }
-            }
-        }
+        self.remove_if_empty(emptied);
         if let Some(version) = master.data_version {
             *self.data_version.lock() = version;
         }
         if changed {
             self.dirty.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes those of these groups and topics that have no offsets.
+    fn remove_if_empty(&self, keys: Vec<(Box<str>, Box<str>)>) {
+        for (group, topic) in keys {
+            let mut groups = self.groups.write();
+            let Some(topics) = groups.get_mut(&group) else {
+                continue;
+            };
+            let is_empty =
+                |cell: &Arc<ConsumerOffsetCell>| cell.offsets.lock().committed.is_empty();
+            if topics.get(&topic).is_some_and(is_empty) {
+                topics.remove(&topic);
+            }
+            if topics.is_empty() {
+                groups.remove(&group);
+            }
         }
     }
 
@@ -302,8 +354,8 @@ impl ConsumerOffsetManager {
     }
 
     /// Updates the table of a returning master from the tables of its slaves (43), see
-    /// [`merge::returning_master_offsets`].
-    pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper]) {
+    /// [`merge::returning_master_offsets`]. `is_logged`: this table follows from the log.
+    pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper], is_logged: bool) {
         let mut version = self.data_version.lock();
         let mut table = OffsetTable::new();
         for (group, topics) in self.groups.read().iter() {
@@ -312,12 +364,19 @@ impl ConsumerOffsetManager {
                 table.insert(key_of(topic, group), committed);
             }
         }
-        merge::returning_master_offsets(&mut table, version.counter, slaves);
+        let counter = (!is_logged).then_some(version.counter);
+        merge::returning_master_offsets(&mut table, counter, slaves);
         for (key, committed) in table {
-            if let Some((topic, group)) = split_key(&key)
-                && !committed.is_empty()
-            {
-                self.cell_or_insert(group, topic).offsets.lock().committed = committed;
+            let Some((topic, group)) = split_key(&key).filter(|_| !committed.is_empty()) else {
+                continue;
+            };
+            let cell = self.cell_or_insert(group, topic);
+            let mut offsets = cell.offsets.lock();
+            for (queue_id, offset) in committed {
+                let is_reset = offsets.reset.contains_key(&queue_id);
+                if offsets.committed.get(&queue_id) != Some(&offset) && !is_reset {
+                    self.set((group, topic), &mut offsets, queue_id, offset);
+                }
             }
         }
         // The version becomes higher than all of theirs, so that the slaves copy this table.
@@ -364,7 +423,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Stops the correction, because another broker's log now decides where queues end.
-    pub fn cancel_correction(&self) {
+    fn cancel_correction(&self) {
         self.unchecked.lock().clear();
     }
 
@@ -404,6 +463,8 @@ impl ConsumerOffsetManager {
                 "a consumer offset lay beyond the end of its queue"
             );
             *offset = end;
+            offsets.reset.entry(queue_id).and_modify(|to| *to = end);
+            self.mark_unlogged((group, topic), &mut offsets, queue_id);
             self.dirty.store(true, Ordering::Relaxed);
         }
         if of_topic.queues.is_empty() {
@@ -423,7 +484,7 @@ impl ConsumerOffsetManager {
         if offsets.reset.contains_key(&queue_id) {
             return OffsetCommitOutcome::ResetPending;
         }
-        let previous = offsets.set(queue_id, offset, self.is_copy());
+        let previous = self.set((group, topic), &mut offsets, queue_id, offset);
         drop(offsets);
         if let Some(previous) = previous
             && previous > offset
@@ -451,7 +512,7 @@ impl ConsumerOffsetManager {
         if committed.is_none_or(|committed| *committed < offset)
             && !offsets.reset.contains_key(&queue_id)
         {
-            offsets.set(queue_id, offset, self.is_copy());
+            self.set((group, topic), &mut offsets, queue_id, offset);
             drop(offsets);
             self.changed();
         }
@@ -476,7 +537,7 @@ impl ConsumerOffsetManager {
             return (None, None);
         };
         let mut offsets = cell.offsets.lock();
-        let reset = offsets.reset.remove(&queue_id);
+        let reset = self.end_reset((group, topic), &mut offsets, queue_id);
         let committed = offsets.committed.get(&queue_id).copied();
         (reset, committed.filter(|offset| *offset >= 0))
     }
@@ -503,18 +564,16 @@ impl ConsumerOffsetManager {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
         offsets.reset.insert(queue_id, offset);
-        offsets.set(queue_id, offset, self.is_copy());
+        self.set((group, topic), &mut offsets, queue_id, offset);
+        self.mark_unlogged((group, topic), &mut offsets, queue_id);
         drop(offsets);
         self.changed_backwards();
     }
 
     /// Takes the waiting target of a reset.
     pub fn take_reset(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
-        self.cell(group, topic)?
-            .offsets
-            .lock()
-            .reset
-            .remove(&queue_id)
+        let cell = self.cell(group, topic)?;
+        self.end_reset((group, topic), &mut cell.offsets.lock(), queue_id)
     }
 
     /// All committed offsets of a group on a topic.
@@ -566,24 +625,28 @@ impl ConsumerOffsetManager {
         if let Some(offsets) = self.offsets(source, topic) {
             let cell = self.cell_or_insert(destination, topic);
             let mut of_destination = cell.offsets.lock();
-            of_destination
-                .committed
-                .retain(|queue, _| offsets.contains_key(queue));
+            let key = (destination, topic);
+            let before = of_destination.committed.clone();
+            for queue in before.keys().filter(|queue| !offsets.contains_key(queue)) {
+                of_destination.committed.remove(queue);
+                self.mark_unlogged(key, &mut of_destination, *queue);
+            }
             for (queue, offset) in offsets {
-                of_destination.set(queue, offset, self.is_copy());
+                self.end_reset(key, &mut of_destination, queue);
+                self.set(key, &mut of_destination, queue, offset);
             }
             drop(of_destination);
             self.changed_backwards();
         }
     }
 
-    pub fn remove_group(&self, group: &str) {
+    pub(crate) fn remove_group(&self, group: &str) {
         if self.groups.write().remove(group).is_some() {
             self.changed_backwards();
         }
     }
 
-    pub fn remove_topic(&self, topic: &str) {
+    pub(crate) fn remove_topic(&self, topic: &str) {
         let mut removed = false;
         self.groups.write().retain(|_, topics| {
             removed |= topics.remove(topic).is_some();
@@ -606,7 +669,9 @@ impl ConsumerOffsetManager {
         self.encode_part(after, bytes, false)
     }
 
-    fn encode_part(&self, after: &str, bytes: usize, is_split: bool) -> (String, Option<String>) {
+    fn encode_part(&self, after: &str, bytes: usize, is_file: bool) -> (String, Option<String>) {
+        let is_split = is_file && self.is_split;
+        let state_log_offset = self.state_log_offset().filter(|_| is_file);
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
@@ -671,6 +736,10 @@ impl ConsumerOffsetManager {
             out.push_str(",\"slaveCommitTable\":");
             out.push_str(&json(&own));
         }
+        if let Some(offset) = state_log_offset {
+            out.push_str(",\"stateLog\":");
+            out.push_str(&json(&(offset, checksum(&table, &light))));
+        }
         out.push('}');
         (out, last)
     }
@@ -679,9 +748,15 @@ impl ConsumerOffsetManager {
     pub fn persist(&self, saver: &ConfigFileWriter) {
         let _persisting = self.persisting.lock();
         if self.dirty.swap(false, Ordering::Relaxed) {
-            let (text, _) = self.encode_part("", usize::MAX, self.is_split);
+            let (text, _) = self.encode_part("", usize::MAX, true);
+            self.file_bytes.store(text.len(), Ordering::Relaxed);
             saver.save(self.path.clone(), text);
         }
+    }
+
+    /// Size of the file when [`Self::persist`] last wrote it.
+    pub fn file_bytes(&self) -> usize {
+        self.file_bytes.load(Ordering::Relaxed)
     }
 
     fn cell(&self, group: &str, topic: &str) -> Option<Arc<ConsumerOffsetCell>> {
@@ -733,6 +808,11 @@ pub fn split_key(key: &str) -> Option<(&str, &str)> {
         Some(at) => Some((&key[..at], &key[at + TOPIC_GROUP_SEPARATOR.len_utf8()..])),
         None => key.rsplit_once(TOPIC_GROUP_SEPARATOR),
     }
+}
+
+/// Checksum of the offsets in a file.
+fn checksum(table: &OffsetTable, light: &BTreeMap<String, i64>) -> u32 {
+    crc32fast::hash(json(&(table, light)).as_bytes())
 }
 
 fn key_of(topic: &str, group: &str) -> String {
@@ -808,10 +888,11 @@ mod tests {
         manager.commit("G", "T", 1, 7);
         manager.commit("H", "T", 0, 2);
         let kept = [(0, 9), (1, 3), (2, 4)].into();
-        manager.recover_from_slaves(&[ConsumerOffsetSerializeWrapper {
+        let slave = ConsumerOffsetSerializeWrapper {
             offset_table: [("T@G".to_owned(), kept)].into(),
             ..ConsumerOffsetSerializeWrapper::default()
-        }]);
+        };
+        manager.recover_from_slaves(&[slave], false);
         assert_eq!(
             manager.offsets("G", "T"),
             Some(ConsumerOffsetsByQueue::from([(0, 9), (1, 7), (2, 4)]))

@@ -49,6 +49,9 @@ pub const TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
 pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 /// The leases of popped messages, see [`crate::pop`].
 pub const LEASE_TOPIC: &str = "rmq_sys_pop_leases";
+/// The records of [`crate::state_log`]. It is not in the table of topics, so clients cannot read
+/// it.
+pub const STATE_TOPIC: &str = "rmq_sys_state";
 /// Upstream's topic for POP checkpoints is this prefix and the name of the cluster.
 pub const REVIVE_TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -71,6 +74,7 @@ const SYSTEM_TOPICS: &[&str] = &[
 const NOT_ALLOWED_TO_SEND: &[&str] = &[
     store::TIMER_TOPIC,
     LEASE_TOPIC,
+    STATE_TOPIC,
     SCHEDULE_TOPIC,
     TRANS_HALF_TOPIC,
     TRANS_OP_HALF_TOPIC,
@@ -792,6 +796,11 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     let mut seen = std::collections::HashSet::new();
     topics.retain(|t| seen.insert(t.topic_name.clone()));
     topics
+}
+
+/// Whether a topic with messages should be in the table of topics.
+pub fn needs_settings(topic: &str) -> bool {
+    topic != STATE_TOPIC && !store::is_light_queue(topic)
 }
 
 /// Whether clients may send to the topic.

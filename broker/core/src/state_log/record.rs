@@ -1,0 +1,283 @@
+//! The records of the state log, and what a sequence of them amounts to. Plain data without I/O.
+//!
+//! The body of a record is one byte with the version, then one [`StateRow`] in JSON on each line.
+
+use std::collections::BTreeMap;
+
+use protocol::body::SetMessageRequestModeRequestBody;
+use serde::{Deserialize, Serialize};
+use store::TimerProgress;
+
+use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
+
+const VERSION: u8 = 1;
+/// Most queues in one row, so that a topic with many queues can be split between records.
+pub(super) const QUEUES_PER_ROW: usize = 32;
+
+/// The kind of a record. It is the record's tag, so the ConsumeQueue alone shows where snapshots
+/// are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StateRecordKind {
+    Changes,
+    /// A part of a snapshot. It counts only if the snapshot's end follows.
+    SnapshotPart,
+    /// The last part of a snapshot.
+    SnapshotEnd,
+}
+
+impl StateRecordKind {
+    pub(super) fn tag(self) -> &'static str {
+        match self {
+            Self::Changes => "changes",
+            Self::SnapshotPart => "snapshot-part",
+            Self::SnapshotEnd => "snapshot-end",
+        }
+    }
+
+    pub(super) fn tags_code(self) -> i64 {
+        protocol::message::tags_code(Some(self.tag().as_bytes()))
+    }
+}
+
+/// One fact. A row holds values and never a difference, so it may be applied twice.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub(super) enum StateRow {
+    Offsets(ConsumerOffsetRow),
+    RequestMode(SetMessageRequestModeRequestBody),
+    /// Messages of the level below this queue offset are delivered.
+    DelayLevel {
+        level: i32,
+        offset: i64,
+    },
+    /// See [`TimerProgress`].
+    Timers {
+        read_time_ms: i64,
+        delivered_below: u64,
+        queue_offset: i64,
+    },
+    /// Everything of this topic before `position` has ended. Without a position, that of the
+    /// record counts.
+    TopicDeleted {
+        topic: String,
+        position: Option<u64>,
+    },
+    GroupDeleted {
+        group: String,
+        /// Whether its consumer offsets are deleted, too.
+        offsets: bool,
+    },
+    /// Only in snapshots: the next offset of each queue that ever had a message; `None` if the
+    /// queue could not be read.
+    QueueEnds {
+        topic: String,
+        ends: Vec<(i32, Option<i64>)>,
+    },
+    /// The last row of a snapshot.
+    SnapshotEnd {
+        /// Queue offset of the snapshot's first record.
+        first: i64,
+        /// The queue ends are those of this position in the log, or later ones.
+        position: u64,
+    },
+}
+
+/// Why a record cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StateRecordError {
+    /// A newer version of the broker wrote it.
+    #[error(
+        "the log has state records of format {0}, and this broker reads only format {VERSION}: start the newer version that wrote them"
+    )]
+    NewerVersion(u8),
+    /// It is not in the log any more, or damaged.
+    #[error("a state record is missing or damaged")]
+    Damaged,
+}
+
+/// Encodes rows as bodies of about `limit` bytes, with at least one row each.
+pub(super) fn encode(rows: &[StateRow], limit: usize) -> Vec<Vec<u8>> {
+    let mut bodies: Vec<Vec<u8>> = Vec::new();
+    for row in rows {
+        // Text and numbers can always be written as JSON.
+        let mut line = serde_json::to_vec(row).unwrap_or_default();
+        line.push(b'\n');
+        match bodies.last_mut() {
+            Some(body) if body.len() + line.len() <= limit => body.extend(line),
+            _ => bodies.push([&[VERSION][..], &line].concat()),
+        }
+    }
+    bodies
+}
+
+pub(super) fn decode(body: &[u8]) -> Result<Vec<StateRow>, StateRecordError> {
+    match body.split_first() {
+        Some((&VERSION, lines)) => serde_json::Deserializer::from_slice(lines)
+            .into_iter()
+            .collect::<Result<_, _>>()
+            .map_err(|_| StateRecordError::Damaged),
+        Some((&version, _)) if version > VERSION => Err(StateRecordError::NewerVersion(version)),
+        _ => Err(StateRecordError::Damaged),
+    }
+}
+
+/// How far delayed messages are delivered.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeliveryProgress {
+    /// The next queue offset to deliver, by delay level.
+    pub levels: BTreeMap<i32, i64>,
+    /// `None` if there is nothing to say about timer messages.
+    pub timers: Option<TimerProgress>,
+}
+
+impl DeliveryProgress {
+    pub fn of_levels(levels: impl IntoIterator<Item = (i32, i64)>) -> Self {
+        Self {
+            levels: levels.into_iter().collect(),
+            timers: None,
+        }
+    }
+
+    pub fn of_timers(timers: TimerProgress) -> Self {
+        Self {
+            levels: BTreeMap::new(),
+            timers: Some(timers),
+        }
+    }
+
+    /// Takes over the values that `newer` has.
+    pub(super) fn merge(&mut self, newer: &Self) {
+        self.levels.extend(&newer.levels);
+        self.timers = newer.timers.or(self.timers);
+    }
+
+    /// Rows for the values that differ from those of `before`.
+    pub(super) fn rows_since(&self, before: &Self) -> Vec<StateRow> {
+        let levels = self
+            .levels
+            .iter()
+            .filter(|(level, offset)| before.levels.get(level) != Some(offset))
+            .map(|(&level, &offset)| StateRow::DelayLevel { level, offset });
+        let timers = self
+            .timers
+            .filter(|timers| before.timers != Some(*timers))
+            .map(|timers| StateRow::Timers {
+                read_time_ms: timers.read_time_ms,
+                delivered_below: timers.delivered_below,
+                queue_offset: timers.queue_offset,
+            });
+        levels.chain(timers).collect()
+    }
+}
+
+/// The result of a sequence of rows: the deletions, and the last value of everything that no later
+/// deletion has ended.
+#[derive(Debug, Default)]
+pub(super) struct StateUpdate {
+    pub(super) offsets: LoggedOffsetTable,
+    pub(super) request_modes: Vec<SetMessageRequestModeRequestBody>,
+    pub(super) progress: DeliveryProgress,
+    /// The position of each topic's last deletion.
+    pub(super) deleted_topics: BTreeMap<String, u64>,
+    /// Each with whether its offsets are deleted.
+    pub(super) deleted_groups: Vec<(String, bool)>,
+    pub(super) queue_ends: BTreeMap<String, BTreeMap<i32, Option<i64>>>,
+}
+
+impl StateUpdate {
+    /// Adds a row of the record at this position of the log.
+    pub(super) fn push(&mut self, row: StateRow, record_position: u64) {
+        match row {
+            StateRow::Offsets(row) => {
+                let topics = self.offsets.entry(row.group).or_default();
+                let queues = topics.entry(row.topic).or_default();
+                for (queue_id, offset) in row.queues {
+                    let is_reset_pending = row.resets.contains(&queue_id);
+                    let before = queues.get(&queue_id);
+                    let logged = LoggedOffset {
+                        offset,
+                        is_reset_pending,
+                        was_reset: is_reset_pending || before.is_some_and(|o| o.was_reset),
+                    };
+                    queues.insert(queue_id, logged);
+                }
+            }
+            StateRow::RequestMode(mode) => self.request_modes.push(mode),
+            StateRow::DelayLevel { level, offset } => {
+                self.progress.levels.insert(level, offset);
+            }
+            StateRow::Timers {
+                read_time_ms,
+                delivered_below,
+                queue_offset,
+            } => {
+                self.progress.timers = Some(TimerProgress {
+                    read_time_ms,
+                    delivered_below,
+                    queue_offset,
+                });
+            }
+            StateRow::TopicDeleted { topic, position } => {
+                for topics in self.offsets.values_mut() {
+                    topics.remove(&topic);
+                }
+                self.request_modes.retain(|mode| mode.topic != topic);
+                self.queue_ends.remove(&topic);
+                self.deleted_topics
+                    .insert(topic, position.unwrap_or(record_position));
+            }
+            StateRow::GroupDeleted { group, offsets } => {
+                if offsets {
+                    self.offsets.remove(&group);
+                }
+                self.request_modes
+                    .retain(|mode| mode.consumer_group != group);
+                self.deleted_groups.push((group, offsets));
+            }
+            StateRow::QueueEnds { topic, ends } => {
+                self.queue_ends.entry(topic).or_default().extend(ends);
+            }
+            StateRow::SnapshotEnd { .. } => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_is_stable() {
+        let rows = [
+            StateRow::Offsets(ConsumerOffsetRow {
+                group: "G".to_owned(),
+                topic: "T".to_owned(),
+                queues: vec![(0, Some(5)), (1, None)],
+                resets: vec![0],
+            }),
+            StateRow::TopicDeleted {
+                topic: "T".to_owned(),
+                position: None,
+            },
+        ];
+        let body = concat!(
+            "\u{1}",
+            r#"{"offsets":{"group":"G","topic":"T","queues":[[0,5],[1,null]],"resets":[0]}}"#,
+            "\n",
+            r#"{"topicDeleted":{"topic":"T","position":null}}"#,
+            "\n"
+        );
+        assert_eq!(encode(&rows, 1024), [body.as_bytes()]);
+        assert_eq!(decode(body.as_bytes()).unwrap(), rows);
+        let parts = encode(&rows, 1);
+        assert_eq!(decode(&parts[1]).unwrap(), rows[1..]);
+    }
+
+    #[test]
+    fn a_newer_format_is_told_from_damage() {
+        assert_eq!(decode(b"\x02{}"), Err(StateRecordError::NewerVersion(2)));
+        for damaged in [&b""[..], b"\x00", b"\x01{\"offsets\""] {
+            assert_eq!(decode(damaged), Err(StateRecordError::Damaged));
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Offsets, progress and deletions follow from the log alone: on a slave, and on a volume that has
+//! nothing else.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::{Broker, BrokerSettings};
+use broker_core::metadata::topic::STATE_TOPIC;
+use harness::{
+    AdjustableClock, RecordingClient, TestBroker, eventually, spawn_broker, start_broker,
+};
+use protocol::{request_code as code, response_code};
+use store::{PutMessage, TagsCode};
+use tempfile::TempDir;
+
+use crate::ha::support::{SEGMENT, has_slave, level, master, points_at, slave};
+
+/// Creates the topic "T" and the group "G", sends messages, and commits the offset behind them.
+async fn consume(client: &RecordingClient, messages: i64) {
+    client.create_topic("T", 1).await;
+    client.create_group("G").await;
+    for _ in 0..messages {
+        client.produce("T", 0, "message", "").await;
+    }
+    commit(client, messages).await;
+}
+
+async fn commit(client: &RecordingClient, offset: i64) {
+    let offset = offset.to_string();
+    let fields = [
+        ("consumerGroup", "G"),
+        ("topic", "T"),
+        ("queueId", "0"),
+        ("commitOffset", &offset),
+    ];
+    client.ok(code::UPDATE_CONSUMER_OFFSET, &fields).await;
+}
+
+async fn reset_to_start(client: &RecordingClient) {
+    let fields = [("topic", "T"), ("group", "G"), ("timestamp", "0")];
+    client
+        .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &fields)
+        .await;
+}
+
+async fn delete_and_create(client: &RecordingClient) {
+    let fields = [("topic", "T")];
+    client.ok(code::DELETE_TOPIC_IN_BROKER, &fields).await;
+    client.create_topic("T", 1).await;
+}
+
+fn offset(broker: &Broker) -> Option<i64> {
+    broker.state.metadata.offsets.query("G", "T", 0)
+}
+
+fn end(broker: &Broker) -> i64 {
+    broker.state.store.max_offset("T", 0)
+}
+
+/// Stops the broker, and removes all that a backup of its log and topics would not bring back.
+async fn keep_only_the_log(broker: TestBroker) -> TempDir {
+    let directory = broker.stop().await;
+    let store = directory.path().join("store");
+    for name in ["consumequeue", "index", "timers"] {
+        fs::remove_dir_all(store.join(name)).unwrap();
+    }
+    for file in fs::read_dir(store.join("config")).unwrap() {
+        let file = file.unwrap();
+        if !["topics.json", "subscriptionGroup.json"].contains(&file.file_name().to_str().unwrap())
+        {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
+    directory
+}
+
+async fn pair(directory: &Path, role: &str) -> (Arc<Broker>, Arc<Broker>) {
+    let master = start_broker(master(directory, role)).await;
+    let slave = spawn_broker(slave(directory, 1)).await;
+    points_at(&slave, &master);
+    eventually("the slave connects", async || has_slave(&master)).await;
+    (master, slave)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_messages_are_delivered_once_although_only_the_log_survives() {
+    let clock = Arc::new(AdjustableClock::default());
+    let start = || TestBroker::builder().clock(Arc::clone(&clock));
+    let first = start().start().await;
+    first.admin.create_topic("T", 1).await;
+    for delay in [
+        "DELAY\u{1}5",
+        "TIMER_DELAY_SEC\u{1}60",
+        "DELAY\u{1}17",
+        "TIMER_DELAY_SEC\u{1}3600",
+    ] {
+        first
+            .admin
+            .produce("T", 0, "m", &format!("{delay}\u{2}"))
+            .await;
+    }
+    clock.set_forward(Duration::from_mins(2));
+    eventually("two are due", async || end(&first.broker) == 2).await;
+
+    let second = start().directory(keep_only_the_log(first).await);
+    let second = second.start().await;
+    clock.set_forward(Duration::from_hours(2));
+    let state = &second.broker.state;
+    eventually("nothing waits", async || {
+        let by_level: i64 = state.schedule.waiting().iter().map(|l| l.messages).sum();
+        by_level == 0 && state.timers.undelivered() == Some(0)
+    })
+    .await;
+    assert_eq!(end(&second.broker), 4);
+    second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_of_a_deleted_topic_returns_to_a_new_one() {
+    let clock = Arc::new(AdjustableClock::default());
+    let start = || TestBroker::builder().clock(Arc::clone(&clock));
+    let first = start().start().await;
+    consume(&first.admin, 5).await;
+    for delay in ["DELAY\u{1}5\u{2}", "TIMER_DELAY_SEC\u{1}60\u{2}"] {
+        first.admin.produce("T", 0, "old", delay).await;
+    }
+    delete_and_create(&first.admin).await;
+
+    let second = start().directory(keep_only_the_log(first).await);
+    let second = second.start().await;
+    assert_eq!((end(&second.broker), offset(&second.broker)), (0, None));
+    for delay in ["DELAY\u{1}5\u{2}", "TIMER_DELAY_SEC\u{1}70\u{2}"] {
+        second.admin.produce("T", 0, "new", delay).await;
+    }
+    clock.set_forward(Duration::from_mins(2));
+    for at in 0..2 {
+        let bytes = second.admin.until_pulled("G", "T", 0, at).await;
+        let record = protocol::message::records(&bytes).next().unwrap();
+        assert_eq!(record.unwrap().body, b"new");
+    }
+    second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reset_and_a_request_mode_are_in_the_log_when_they_are_answered() {
+    let first = TestBroker::start().await;
+    consume(&first.admin, 3).await;
+    let records = || first.broker.state.state_log.end_offset();
+    let before = records();
+    reset_to_start(&first.admin).await;
+    let after_reset = records();
+    let mode = r#"{"topic":"T","consumerGroup":"G","mode":"POP"}"#;
+    let response = first.admin.with_body(code::SET_MESSAGE_REQUEST_MODE, mode);
+    assert_eq!(response.await.code, response_code::SUCCESS);
+    assert!(before < after_reset && after_reset < records());
+
+    let second = TestBroker::builder().directory(keep_only_the_log(first).await);
+    let second = second.start().await;
+    let modes = &second.broker.state.metadata.request_modes;
+    assert_eq!(modes.get("T", "G").unwrap().mode, "POP");
+    // A consumer that knows nothing of the reset cannot undo it.
+    commit(&second.admin, 3).await;
+    let moved = second.admin.pull("G", "T", 0, 3).await;
+    assert_eq!(moved.code, response_code::PULL_OFFSET_MOVED);
+    assert_eq!(moved.ext("nextBeginOffset"), Some("0"));
+    second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
+    let first = TestBroker::start().await;
+    consume(&first.admin, 5).await;
+    let mut directory = first.stop().await;
+    let file = directory.path().join("store/config/consumerOffset.json");
+    let edited = fs::read_to_string(&file).unwrap().replace("{0:5}", "{0:2}");
+    let of_upstream = r#"{"offsetTable":{"T@G":{0:4}}}"#.to_owned();
+    for (text, expected) in [(edited, 2), (of_upstream, 4)] {
+        fs::write(&file, text).unwrap();
+        // The second start finds the file as this broker has written it, and an older snapshot.
+        for _ in 0..2 {
+            let broker = TestBroker::builder().directory(directory).start().await;
+            assert_eq!(offset(&broker.broker), Some(expected));
+            directory = broker.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
+    let first = TestBroker::start().await;
+    consume(&first.admin, 5).await;
+    first.admin.produce("T", 0, "old", "KEYS\u{1}k\u{2}").await;
+    let by_key = [("topic", "T"), ("key", "k")];
+    first.admin.ok(code::QUERY_MESSAGE, &by_key).await;
+    delete_and_create(&first.admin).await;
+    let directory = keep_only_the_log(first).await;
+    let file = directory.path().join("store/config/consumerOffset.json");
+    fs::write(file, r#"{"offsetTable":{}}"#).unwrap();
+
+    let second = TestBroker::builder().directory(directory).start().await;
+    assert_eq!(end(&second.broker), 0);
+    let found = second.admin.call(code::QUERY_MESSAGE, &by_key).await;
+    assert_eq!(found.code, response_code::QUERY_NOT_FOUND);
+    second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_of_a_newer_version_ends_the_start_and_changes_nothing() {
+    let first = TestBroker::start().await;
+    consume(&first.admin, 1).await;
+    let state = Arc::clone(&first.broker.state);
+    state.state_log.flush().unwrap();
+    let record = PutMessage {
+        queue: &state.store.queue(STATE_TOPIC, 0).unwrap(),
+        flag: 0,
+        sys_flag: 0,
+        born_timestamp: 0,
+        born_host: state.node.store_host(),
+        store_host: state.node.store_host(),
+        reconsume_times: 0,
+        prepared_transaction_offset: 0,
+        body: b"\x02",
+        properties: b"",
+        tags_code: TagsCode::Hash(0),
+        unique_key: "",
+        keys: "",
+    };
+    state.store.append(&[record]).unwrap();
+    let directory = first.stop().await;
+    let file = directory.path().join("store/config/consumerOffset.json");
+    let before = fs::read(&file).unwrap();
+
+    let settings = BrokerSettings::new(state.node.settings.raw.clone()).unwrap();
+    let error = Broker::start(settings).await.unwrap_err().to_string();
+    assert!(error.contains("start the newer version"), "{error}");
+    assert_eq!(fs::read(&file).unwrap(), before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_can_neither_read_nor_change_the_state_topic() {
+    let broker =
+        TestBroker::start_with(|c| c.validate_system_topic_when_update_topic = false).await;
+    consume(&broker.admin, 1).await;
+    broker.broker.state.state_log.flush().unwrap();
+    let records = broker.broker.state.state_log.end_offset();
+    let pulled = broker.admin.pull("G", STATE_TOPIC, 0, 0).await;
+    assert_eq!(pulled.code, response_code::TOPIC_NOT_EXIST);
+    let send = harness::send_request(STATE_TOPIC, 0, 1, "", b"m");
+    assert_eq!(
+        broker.admin.send(send).await.code,
+        response_code::NO_PERMISSION
+    );
+    for request in [code::UPDATE_AND_CREATE_TOPIC, code::DELETE_TOPIC_IN_BROKER] {
+        let response = broker.admin.call(request, &[("topic", STATE_TOPIC)]).await;
+        assert_ne!(response.code, response_code::SUCCESS);
+    }
+    broker.admin.ok(code::CLEAN_UNUSED_TOPIC, &[]).await;
+    assert_eq!(broker.broker.state.state_log.end_offset(), records);
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slave_gets_the_reset_and_the_deletion_that_it_has_missed() {
+    let directory = tempfile::tempdir().unwrap();
+    let (master, copy) = pair(directory.path(), "ASYNC_MASTER").await;
+    let client = RecordingClient::of(&master);
+    consume(&client, 5).await;
+    eventually("the slave's offset", async || offset(&copy) == Some(5)).await;
+    copy.shutdown().await;
+    reset_to_start(&client).await;
+
+    let copy = spawn_broker(slave(directory.path(), 1)).await;
+    points_at(&copy, &master);
+    eventually("the reset", async || offset(&copy) == Some(0)).await;
+    delete_and_create(&client).await;
+    eventually("the deletion", async || {
+        (end(&copy), offset(&copy)) == (0, None)
+    })
+    .await;
+    client.produce("T", 0, "new", "").await;
+    eventually("the new topic's message", async || end(&copy) == 1).await;
+    copy.shutdown().await;
+    master.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_slave_learns_offsets_and_queue_ends_whose_records_have_expired() {
+    let directory = tempfile::tempdir().unwrap();
+    let master = start_broker(master(directory.path(), "ASYNC_MASTER")).await;
+    master
+        .state
+        .update_config(|config| config.file_reserved_time = 0);
+    let client = RecordingClient::of(&master);
+    consume(&client, 5).await;
+    let filler = "x".repeat(usize::try_from(SEGMENT / 2).unwrap());
+    for _ in 0..4 {
+        client.produce("filler", 0, &filler, "").await;
+    }
+    let store = &master.state.store;
+    eventually("the messages expire", async || {
+        store.delete_expired_now();
+        store.min_offset("T", 0) == 5
+    })
+    .await;
+
+    let copy = spawn_broker(slave(directory.path(), 1)).await;
+    points_at(&copy, &master);
+    eventually("the slave has the log", async || level(&master, &copy)).await;
+    eventually("its state", async || {
+        (end(&copy), offset(&copy)) == (5, Some(5))
+    })
+    .await;
+    copy.shutdown().await;
+    master.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recall_succeeds_only_if_the_slave_of_a_synchronous_master_has_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let (master, copy) = pair(directory.path(), "SYNC_MASTER").await;
+    master
+        .state
+        .update_config(|config| config.recall_message_enable = true);
+    let client = RecordingClient::of(&master);
+    client.create_topic("T", 1).await;
+    let mut handles = Vec::new();
+    for _ in 0..2 {
+        let send = harness::send_request("T", 0, 1, "TIMER_DELAY_SEC\u{1}3600\u{2}", b"m");
+        let response = client.send(send).await;
+        handles.push(response.ext("recallHandle").unwrap().to_owned());
+    }
+    let recall = async |handle: &str| {
+        let fields = [("topic", "T"), ("recallHandle", handle)];
+        client.call(code::RECALL_MESSAGE, &fields).await.code
+    };
+    // The second one is that of a client that repeats its request.
+    for _ in 0..2 {
+        assert_eq!(recall(&handles[0]).await, response_code::SUCCESS);
+    }
+    let timers = &master.state.timers;
+    eventually("the index", async || timers.delivery_lag().1 == 0).await;
+    assert_eq!(timers.undelivered(), Some(1));
+
+    copy.shutdown().await;
+    eventually("the slave is gone", async || !has_slave(&master)).await;
+    assert_eq!(
+        recall(&handles[1]).await,
+        response_code::SLAVE_NOT_AVAILABLE
+    );
+    master.shutdown().await;
+}
