@@ -17,6 +17,7 @@ use crate::storage::RaftStorage;
 
 mod eligibility;
 mod entries;
+mod flow_control;
 mod membership;
 mod messages;
 mod rejoin;
@@ -25,6 +26,7 @@ mod votes;
 
 pub use eligibility::{LeaderIneligibility, STALL_TICKS};
 use entries::{StagedRaftEntries, watermark};
+pub use flow_control::MAX_INFLIGHT_CATCHING_UP;
 use messages::to_raft;
 use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
 use votes::VoteTally;
@@ -279,6 +281,8 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     asked_at: u64,
     /// The tick at which the last message of each other member arrived.
     heard: BTreeMap<u64, u64>,
+    /// Followers that have not responded since the last heartbeat to them.
+    awaited_heartbeats: BTreeSet<u64>,
     /// The last tick at which a majority of the voters could acknowledge.
     sure_at: u64,
     /// The newest session of each other member.
@@ -413,6 +417,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             read: None,
             asked_at: 0,
             heard: BTreeMap::new(),
+            awaited_heartbeats: BTreeSet::new(),
             sure_at: 0,
             sessions: BTreeMap::new(),
             rejoined: BTreeMap::new(),
@@ -514,6 +519,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                  empty its volume, and it copies the group's log",
             ));
         }
+        let is_to_leader = self.leading.is_some() && m.term == self.raw.raft.term;
         match m.kind {
             RaftPeerMessageType::Rejoin => self.rejoin(&m)?,
             RaftPeerMessageType::RejoinResponse => {
@@ -530,6 +536,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 if !m.reject =>
             {
                 self.count_vote(m)?
+            }
+            RaftPeerMessageType::HeartbeatResponse if is_to_leader => {
+                self.step_heartbeat_response(to_raft(m, &[], None))?;
+            }
+            RaftPeerMessageType::AppendResponse if is_to_leader => {
+                self.limit_inflight(m.from);
+                self.step_raft(to_raft(m, &[], None))?;
             }
             _ => {
                 let staged = std::mem::take(&mut m.entries);
@@ -761,6 +774,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.leading = None;
             self.opened = false;
             self.transfer = None;
+            self.awaited_heartbeats.clear();
             self.rejoined.clear();
             self.barriers.clear();
             self.gate.close(RaftProposalRejection::NotLeader);

@@ -8,6 +8,7 @@
 mod cases;
 mod disk;
 mod eligibility;
+mod flow_control;
 mod measure;
 mod metadata;
 mod votes;

@@ -279,6 +279,8 @@ pub(crate) struct Simulation {
     healed: bool,
     /// No client sends.
     pub(crate) resting: bool,
+    /// Each record is longer by this many bytes.
+    pub(crate) padding: usize,
     pub(crate) count: SimStats,
 }
 
@@ -304,6 +306,7 @@ impl Simulation {
             loud: loud || harness::env_number(CASES).is_some(),
             healed: false,
             resting: false,
+            padding: 0,
             count: SimStats::default(),
             plan,
         };
@@ -1185,7 +1188,7 @@ impl Simulation {
     pub(crate) fn send_to(&mut self, id: u64) -> bool {
         self.next_id += 1;
         let record = self.next_id;
-        let size = self.random.below(120) as usize;
+        let size = self.padding + self.random.below(120) as usize;
         let after = self.acknowledged.iter().map(|a| a.0).max().unwrap_or(0);
         let Some(node) = self.nodes.get_mut(&id) else {
             return false;
@@ -1354,8 +1357,19 @@ impl Simulation {
                 self.count.partitions += 1;
                 match self.random.below(3) {
                     0 => {
+                        let id = self.leader().unwrap_or(id);
                         self.say(|_| format!("n{id} is cut off"));
                         self.isolate(id);
+                        // If the others notice at once, they elect a leader while this one still
+                        // believes to lead. Otherwise few histories have two such members.
+                        if self.aside.permille(800) {
+                            for other in self.up().into_iter().filter(|&other| other != id) {
+                                self.lose_connection(other, id);
+                            }
+                            if self.plan.change_every > 0 {
+                                self.change_tables();
+                            }
+                        }
                     }
                     1 => {
                         let Some(other) = self.random.pick(&all) else {

@@ -150,6 +150,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 return;
             }
             RaftPeerMessageType::VoteResponse if !m.reject => self.granted = Some((m.term, m.to)),
+            RaftPeerMessageType::Heartbeat => {
+                self.awaited_heartbeats.insert(m.to);
+            }
             RaftPeerMessageType::HeartbeatResponse
                 if self.standing() == RaftMemberRecoveryState::Empty =>
             {
