@@ -39,7 +39,7 @@ const MAX_BYTES: usize = 1 << 20;
 const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
 /// One in so many pops begins with the messages that are handed out again; the others read them
 /// last (upstream `popFromRetryProbability` 20).
-const RETRIES_FIRST: u32 = 5;
+const RETRIES_FIRST: u16 = 5;
 /// A message that could not be sent to its consumer is free after this time.
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
@@ -229,12 +229,15 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> P
     };
     book.asked = Some(broker.node.clock.monotonic());
     let mut hand = PopCollector::new(broker, job);
-    let turn = broker.leases.next_round_robin();
-    let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, turn);
-    'sources: for (source, topic) in sources(broker, job, turn, highest_first) {
+    // Each decision has its own bits, so that none follows from another.
+    let random = broker.leases.next_random();
+    let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
+    let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, for_priority);
+    let retries_first = !highest_first && for_retries.is_multiple_of(RETRIES_FIRST);
+    'sources: for (source, topic) in sources(broker, job, retries_first) {
         let queues = topic.config.read_queue_nums.max(0);
         let only = job.queue_id.filter(|_| source == PopTopicKind::Topic);
-        let first = only.unwrap_or_else(|| i32::try_from(turn % 65_536).unwrap_or(0));
+        let first = only.unwrap_or(for_queue.into());
         for at in 0..only.map_or(queues, |_| 1.min(queues)) {
             if hand.is_full() {
                 break 'sources;
@@ -265,7 +268,7 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> P
 
 /// Whether this pop begins with the highest queue, which has the messages with the highest
 /// priority. `priority.factor` of the group is the share of such pops in percent.
-fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, turn: u32) -> bool {
+fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, random: u16) -> bool {
     const ALWAYS: u32 = 100;
     let attributes = &job.topic.config.attributes;
     if attributes.get("message.type").map(String::as_str) != Some("PRIORITY") {
@@ -273,15 +276,14 @@ fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, turn: u32)
     }
     let group = broker.metadata.groups.find(&job.group);
     let factor = group.and_then(|group| group.attributes.get("priority.factor")?.parse().ok());
-    turn % ALWAYS < factor.unwrap_or(ALWAYS)
+    u32::from(random) % ALWAYS < factor.unwrap_or(ALWAYS)
 }
 
 /// The topics from which the group pops: this one, and the retry topics for it that exist.
 fn sources(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
-    turn: u32,
-    retries_last: bool,
+    retries_first: bool,
 ) -> SmallVec<[(PopTopicKind, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
     let mut found = SmallVec::new();
@@ -295,7 +297,7 @@ fn sources(
             found.push((source, Arc::clone(topic)));
         }
     }
-    if turn.is_multiple_of(RETRIES_FIRST) && !retries_last {
+    if retries_first {
         found.rotate_left(1);
     }
     found
@@ -815,7 +817,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
     let known = broker.leases.find(&job.group, job.topic.name());
     let book = known.as_ref().and_then(|consumption| consumption.lock());
     let now = broker.node.clock.now_ms();
-    sources(broker, job, 1, true)
+    sources(broker, job, false)
         .into_iter()
         .any(|(source, topic)| {
             job.queue_id

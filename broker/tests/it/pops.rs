@@ -1,6 +1,6 @@
 //! Messages that are popped (5.x), as Java's consumer pops and acknowledges them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,6 +21,8 @@ use crate::admin::support::{consumer, property};
 const MINUTE: Duration = Duration::from_mins(1);
 /// A poll that ends only because of a message.
 const LONG: &str = "60000";
+/// Messages of each queue in the tests of fairness.
+const BACKLOG: usize = 100;
 
 /// A popped message with the handle that Java's consumer builds from the response.
 #[derive(Clone, Debug)]
@@ -270,6 +272,61 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     assert_eq!(offsets.query("G", "T", 0), Some(1));
     slave.shutdown().await;
     master.shutdown().await;
+}
+
+/// Pops until each queue of `T` has given a message. `between` are popped after each pop of `T`.
+async fn every_queue_is_served(rig: &TestBroker, queues: usize, between: &[&str]) {
+    let mut served = BTreeSet::new();
+    for _ in 0..BACKLOG {
+        let popped = pop(&rig.admin, "G", "1", LONG).await;
+        let first_attempts = popped.into_iter().filter(|message| message.times == 0);
+        served.extend(first_attempts.map(|message| message.queue));
+        if served.len() == queues {
+            return;
+        }
+        for topic in between {
+            rig.admin.send(pop_request("G", topic, "1", "0")).await;
+        }
+    }
+    panic!("only the queues {served:?} were served");
+}
+
+async fn rig_with_backlog(clock: &Arc<AdjustableClock>, queues: i32) -> TestBroker {
+    let rig = rig(clock).await;
+    rig.admin.create_topic("T", queues).await;
+    for queue in 0..queues {
+        for _ in 0..BACKLOG {
+            rig.admin.produce("T", queue, "m", "").await;
+        }
+    }
+    rig
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_that_pops_two_topics_in_turn_gets_messages_of_all_queues() {
+    let rig = rig_with_backlog(&Arc::default(), 4).await;
+    rig.admin.create_topic("U", 4).await;
+    // The first pop creates the topic of the leases, and so needs more than one attempt.
+    pop(&rig.admin, "G", "1", LONG).await;
+    every_queue_is_served(&rig, 4, &["U"]).await;
+    rig.stop().await;
+}
+
+/// One pop in five begins with the retries, so five queues could get in step with that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retries_do_not_always_take_the_turn_of_the_same_queue() {
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = rig_with_backlog(&clock, 5).await;
+    let mut failed = 0;
+    while failed < BACKLOG / 2 {
+        failed += pop(&rig.admin, "G", "1", LONG).await.len();
+    }
+    clock.set_forward(MINUTE);
+    let store = &rig.broker.state.store;
+    let retries = async || store.max_offset("%RETRY%G_T", 0) == failed as i64;
+    eventually("the retries are stored", retries).await;
+    every_queue_is_served(&rig, 5, &[]).await;
+    rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,7 +17,7 @@ mod tests;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
@@ -156,7 +156,8 @@ pub struct PopLeaseTable {
     era: Mutex<u64>,
     /// Whether there are too many leases.
     is_full: AtomicBool,
-    turn: AtomicU32,
+    /// The state of [`Self::next_random`].
+    random: AtomicU64,
     alarm: PopReviveAlarm,
 }
 
@@ -167,7 +168,7 @@ impl Default for PopLeaseTable {
             known: watch::Sender::new(false),
             era: Mutex::default(),
             is_full: AtomicBool::new(false),
-            turn: AtomicU32::new(0),
+            random: AtomicU64::new(0),
             alarm: PopReviveAlarm::default(),
         }
     }
@@ -296,9 +297,16 @@ impl PopLeaseTable {
         true
     }
 
-    /// A number for each pop, so that they begin with different queues.
-    pub fn next_round_robin(&self) -> u32 {
-        self.turn.fetch_add(1, Ordering::Relaxed)
+    /// A random number that decides where a pop begins (SplitMix64, with a fixed seed).
+    ///
+    /// A counter would get in step with consumers that ask for their topics or queues in turn, or
+    /// with pops that need two attempts each, and some queues would never come first.
+    pub fn next_random(&self) -> u64 {
+        const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+        let mut z = self.random.fetch_add(STEP, Ordering::Relaxed);
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
     }
 
     /// Whether there are so many leases that no message is handed out.
