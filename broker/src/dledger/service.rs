@@ -185,6 +185,8 @@ pub fn prepare(
 ) -> io::Result<DLedgerBootstrap> {
     debug_assert!(config.peers.contains_key(&config.id));
     let (listener, _) = remoting::listen::bind(bind)?;
+    // Users are entries of the log, with their passwords.
+    store::ensure_private_dir(&directory)?;
     let saved = RaftStateFile::load(&directory)?;
     let restored = saved.is_none() && directory.join(store::RESTORED).exists();
     Ok(DLedgerBootstrap {

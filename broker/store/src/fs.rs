@@ -2,4 +2,5 @@
 
 pub(crate) mod disk;
 pub(crate) mod platform;
+pub(crate) mod private_dir;
 pub(crate) mod slot_file;

@@ -55,6 +55,7 @@ pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
 pub use error::{NotWritableReason, PutError, StoreError};
 pub use fs::disk::{Disk, DiskUsage, RealDisk};
 pub use fs::platform::memory_bytes;
+pub use fs::private_dir::ensure_private_dir;
 pub use fs::slot_file::{DoubleBufferedFile, replace_file};
 pub use log_files::{
     CommitLogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, truncate_log,

@@ -1,6 +1,7 @@
 //! Backups of members of a running group, and new groups that begin with them.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -188,4 +189,13 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     new.all_sure().await;
     new.check(0..3, &later).await;
     new.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_of_a_member_is_for_its_owner_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = DLedgerCluster::start(dir.path(), 1, "ASYNC_FLUSH", "").await;
+    let member = &cluster.nodes[cluster.leader(|_| true).await];
+    let log = member.store.join(format!("dledger-{}", member.name));
+    assert_eq!(fs::metadata(log).unwrap().permissions().mode() & 0o077, 0);
 }

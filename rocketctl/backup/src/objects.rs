@@ -22,6 +22,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Directory of the objects that give backups a name.
 const NAMED: &str = "named";
+/// Directory of the objects with the content of a store.
+const OBJECTS: &str = "objects";
 const MISSING: &str = "missing";
 
 /// A directory in an object store.
@@ -30,6 +32,8 @@ pub struct BackupRepository {
     store: Arc<dyn ObjectStore>,
     directory: Path,
     url: String,
+    /// The same directory, if it is one of this machine.
+    local: Option<PathBuf>,
     progress: fn(u64, u64),
 }
 
@@ -53,7 +57,10 @@ impl BackupRepository {
         }
         let path = local(url).ok_or_else(unknown)?;
         let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?;
-        Ok(Self::from_store(Arc::new(store.with_fsync(true)), "", url))
+        Ok(Self {
+            local: Some(path),
+            ..Self::from_store(Arc::new(store.with_fsync(true)), "", url)
+        })
     }
 
     /// The same for a place that may not exist yet.
@@ -70,6 +77,7 @@ impl BackupRepository {
             store,
             directory: Path::from(directory),
             url: url.to_owned(),
+            local: None,
             progress: |_, _| (),
         }
     }
@@ -98,12 +106,14 @@ impl BackupRepository {
         let below = |directory: Path| {
             let name = directory.filename()?.to_owned();
             let url = format!("{}/{name}", self.url.trim_end_matches('/'));
+            let local = self.local.as_ref().map(|local| local.join(&name));
 
             Some((
                 name,
                 Self {
                     directory,
                     url,
+                    local,
                     ..self.clone()
                 },
             ))
@@ -140,6 +150,12 @@ impl BackupRepository {
     }
 
     pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
+        // The objects have passwords, and the library cannot set the mode of its files. The
+        // directory above may be shared with others, so it stays as it is.
+        if let Some(local) = &self.local {
+            let objects = local.join(OBJECTS);
+            store::ensure_private_dir(&objects).map_err(BackupError::io("create", &objects))?;
+        }
         let path = self.path(name);
         let put = self.store.put(&path, Bytes::from(bytes).into());
         put.await.map(drop).map_err(|e| self.failed(&e))

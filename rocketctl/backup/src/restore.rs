@@ -1,7 +1,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -22,6 +22,10 @@ const METADATA_FILES: [(&str, &str); 2] = [
 /// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its
 /// place.
 const COMPLETE: &str = "restored";
+
+/// Restored files are for their owner alone: the users and the log of a dledger group have
+/// passwords.
+const FILE_MODE: u32 = 0o600;
 
 /// What to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -343,17 +347,14 @@ fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
-    use std::os::unix::fs::OpenOptionsExt as _;
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory).map_err(BackupError::io("create", directory))?;
-    // Only the user of this process may read the accounts, as in the broker's own store.
-    let mode = if path.ends_with("config/users.json") {
-        0o600
-    } else {
-        0o644
-    };
     let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(mode).open(path);
+    let file = options
+        .write(true)
+        .create_new(true)
+        .mode(FILE_MODE)
+        .open(path);
     file.and_then(|file| {
         file.write_all_at(bytes, 0)?;
         file.sync_all()
@@ -375,7 +376,12 @@ async fn download(
     let (size, at) = (log.segment_size, part.from - base);
     let write = tokio::task::spawn_blocking(move || {
         let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(false).open(&path);
+        let file = options
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(FILE_MODE)
+            .open(&path);
         let write = |file: File| {
             file.set_len(size)?;
             file.write_all_at(&bytes, at)

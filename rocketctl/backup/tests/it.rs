@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -527,4 +528,25 @@ async fn progress_goes_from_nothing_to_the_whole_log() {
     check();
     fixture.restore(None).await.unwrap();
     check();
+}
+
+#[tokio::test]
+async fn backups_in_a_directory_and_restored_files_are_for_their_owner_alone() {
+    let mut rig = BackupFixture::new();
+    let top = rig.dir.path().to_owned();
+    let mode = |path: &str| fs::metadata(top.join(path)).unwrap().permissions().mode() & 0o777;
+    // An earlier version has left these.
+    for path in ["saved", "saved/objects"] {
+        fs::create_dir(top.join(path)).unwrap();
+        fs::set_permissions(top.join(path), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    rig.objects = BackupRepository::create(top.join("saved").to_str().unwrap()).unwrap();
+    rig.send(3);
+    rig.back_up(1_000).await;
+    assert_eq!((mode("saved"), mode("saved/objects")), (0o755, 0o700));
+    restore(&rig.objects, &top.join("new"), None, None)
+        .await
+        .unwrap();
+    assert_eq!(mode("new/config/consumerOffset.json"), 0o600);
+    assert_eq!(mode("new/commitlog/00000000000000000000"), 0o600);
 }
