@@ -48,6 +48,10 @@ const MAX_CONCURRENT_CALLS: u32 = 10_000;
 const LINGER: Duration = Duration::from_secs(1);
 /// Interval in which the leases of push consumers are looked at.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// Time from a pop of a push consumer until the log names it as the holder. The response must have
+/// left by then: if the broker fails before, the next master would renew the leases for hours,
+/// for a client that never got the messages. Most messages are acknowledged sooner anyway.
+const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Limit for a call whose client did not say how long it waits.
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that a consumer waits for messages in one call.
@@ -117,6 +121,7 @@ pub(crate) async fn serve(
             gateway.renew();
         }
         for session in gateway.sessions.lock().values() {
+            session.record_holder(&gateway.broker, usize::MAX);
             session.close();
         }
     };
@@ -421,10 +426,13 @@ impl GrpcGateway {
             let is_gone = tell.send(messages).is_err();
             if is_gone {
                 gateway.give_back(&header, &batches);
-            } else if is_push {
+            } else if is_push && !batches.is_empty() {
+                let count = batches.len();
                 for (queue, batch) in batches {
                     session.track_leases(&header.consumer_group, &header.topic, queue, batch);
                 }
+                tokio::time::sleep(HOLDER_RECORD_DELAY).await;
+                session.record_holder(&gateway.broker, count);
             }
         });
         told.await.unwrap_or_else(|_| {
@@ -469,6 +477,7 @@ impl GrpcGateway {
                 topic,
                 place,
                 DISCONNECTED_LEASE_MS,
+                None,
                 &mut writer,
             );
         }

@@ -2,18 +2,20 @@
 //! the client like any other: its requests pass the same checks, `mqadmin` lists it, and it is
 //! asked what became of its transactions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::pop::PopQueueId;
-use broker_core::pop::queue::PopBatchId;
+use broker_core::pop::queue::{PopBatchId, PopLeaseHolder};
 use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{HeldPopBatch, PopQueueId};
 use futures::channel::mpsc::Sender;
 use grpc::message::{Status, TelemetryCommand, client_type};
 use grpc::{GrpcCallContext, GrpcError, code};
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
@@ -77,13 +79,15 @@ struct GrpcClientProfile {
     publishes: BTreeSet<String>,
 }
 
-/// Messages that a push consumer handles.
-struct PushConsumerPopBatch {
-    group: Box<str>,
-    topic: Box<str>,
-    queue: PopQueueId,
-    batch: PopBatchId,
-    until: i64,
+/// The holder of a client's leases. The user is part of it, so that no other user can claim them
+/// with the same client id. It is stored in the log, so this function must not change.
+fn holder_of(user: &str, client_id: &str) -> PopLeaseHolder {
+    let digest = Md5::new()
+        .chain_update(user)
+        .chain_update([0])
+        .chain_update(client_id);
+    let number = u128::from_be_bytes(digest.finalize().into()) as u64;
+    PopLeaseHolder(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
 }
 
 pub(super) struct GrpcSession {
@@ -95,7 +99,11 @@ pub(super) struct GrpcSession {
     connection: InProcessClient<RequestDispatcher>,
     inbox: Arc<TelemetryRequestForwarder>,
     profile: Mutex<GrpcClientProfile>,
-    held: Mutex<Vec<PushConsumerPopBatch>>,
+    holder: PopLeaseHolder,
+    /// Batches that a push consumer has just got, oldest first. The log does not name their holder.
+    unrecorded: Mutex<VecDeque<HeldPopBatch>>,
+    /// The other batches that it handles.
+    held: Mutex<Vec<HeldPopBatch>>,
 }
 
 impl GrpcSession {
@@ -118,6 +126,8 @@ impl GrpcSession {
             connection,
             inbox,
             profile: Mutex::default(),
+            holder: holder_of(&from.signed.access_key, &from.client_id),
+            unrecorded: Mutex::default(),
             held: Mutex::default(),
         }
     }
@@ -269,7 +279,7 @@ impl GrpcSession {
         }
     }
 
-    /// Notes that a push consumer got messages. Their lease is renewed until they are acknowledged.
+    /// Notes that a push consumer got messages. [`Self::record_holder`] must follow.
     pub(super) fn track_leases(
         &self,
         group: &str,
@@ -277,7 +287,7 @@ impl GrpcSession {
         queue: PopQueueId,
         batch: PopBatchId,
     ) {
-        self.held.lock().push(PushConsumerPopBatch {
+        self.unrecorded.lock().push_back(HeldPopBatch {
             group: group.into(),
             topic: topic.into(),
             queue,
@@ -286,12 +296,52 @@ impl GrpcSession {
         });
     }
 
+    /// Stores that the client holds the oldest `count` of its new batches, unless they are
+    /// acknowledged. From now on their leases are renewed, also by another master.
+    pub(super) fn record_holder(&self, broker: &BrokerState, count: usize) {
+        if !self.is_open() {
+            return;
+        }
+        let mut writer = PopLeaseRecordWriter::default();
+        let mut unrecorded = self.unrecorded.lock();
+        let count = count.min(unrecorded.len());
+        for held in unrecorded.drain(..count) {
+            let (place, holder) = ((held.queue, held.batch), Some(self.holder));
+            if leases::renew(
+                broker,
+                &held.group,
+                &held.topic,
+                place,
+                LEASE_MS,
+                holder,
+                &mut writer,
+            ) {
+                self.held.lock().push(held);
+            }
+        }
+        drop(unrecorded);
+        self.store(broker, &mut writer);
+    }
+
     /// Renews the leases of messages that the client still handles. If it has gone, they end soon.
     pub(super) fn renew(&self, broker: &BrokerState) {
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
         let mut writer = PopLeaseRecordWriter::default();
-        self.held.lock().retain_mut(|held| {
+        let mut added = broker.leases.claim(self.holder);
+        if !is_open {
+            added.extend(self.unrecorded.lock().drain(..));
+        }
+        let mut batches = self.held.lock();
+        if !added.is_empty() {
+            // The session has some of them already if this broker was the master before.
+            batches.append(&mut added);
+            batches.sort_unstable();
+            batches.dedup_by(|a, b| {
+                (&a.group, &a.topic, a.queue, a.batch) == (&b.group, &b.topic, b.queue, b.batch)
+            });
+        }
+        batches.retain_mut(|held| {
             if is_open && held.until > now + RENEW_BEFORE_MS {
                 return true;
             }
@@ -304,10 +354,23 @@ impl GrpcSession {
                 DISCONNECTED_LEASE_MS
             };
             held.until = now + time;
-            let place = (held.queue, held.batch);
-            leases::renew(broker, &held.group, &held.topic, place, time, &mut writer) && is_open
+            let (place, holder) = ((held.queue, held.batch), is_open.then_some(self.holder));
+            leases::renew(
+                broker,
+                &held.group,
+                &held.topic,
+                place,
+                time,
+                holder,
+                &mut writer,
+            ) && is_open
         });
-        match leases::store(broker, &mut writer) {
+        drop(batches);
+        self.store(broker, &mut writer);
+    }
+
+    fn store(&self, broker: &BrokerState, writer: &mut PopLeaseRecordWriter) {
+        match leases::store(broker, writer) {
             Ok(Some(_)) => broker.store.drive(),
             Ok(None) => {}
             Err(error) => {

@@ -6,7 +6,7 @@
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::LEASE_TOPIC;
-use broker_core::pop::queue::{PopBatchId, PopLeaseChange, QueuePopLeases};
+use broker_core::pop::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::Bytes;
@@ -110,14 +110,15 @@ fn is(
         .is_some_and(so)
 }
 
-/// Puts what is left of a batch on lease for this time from now on. Its handles stay valid. Returns
-/// false if nothing is left.
+/// Puts what is left of a batch on lease for this time from now on. Its handles stay valid.
+/// `holder` is set if further renewals follow. Returns false if nothing is left.
 pub(crate) fn renew(
     broker: &BrokerState,
     group: &str,
     topic: &str,
     (queue, batch): (PopQueueId, PopBatchId),
     invisible_ms: i64,
+    holder: Option<PopLeaseHolder>,
     writer: &mut PopLeaseRecordWriter,
 ) -> bool {
     let Some(consumption) = broker.leases.find(group, topic) else {
@@ -130,7 +131,7 @@ pub(crate) fn renew(
         return false;
     };
     let until = broker.node.clock.now_ms().saturating_add(invisible_ms);
-    let Some(change) = leases.renew(batch, until) else {
+    let Some(change) = leases.renew(batch, until, holder) else {
         return false;
     };
     leases.apply(&change);

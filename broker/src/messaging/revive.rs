@@ -54,6 +54,9 @@ const MAX_BATCHES: usize = 2_000_000;
 const FORGET_AFTER: Duration = Duration::from_mins(10);
 /// A message that cannot be copied stays on lease for this time.
 const NOT_COPIED: i64 = 600_000;
+/// The holders of leases have this time to find a new master, in ms. Clients update their route
+/// every 30 s.
+const HOLDER_GRACE_MS: i64 = 60_000;
 /// When a consumer has first popped a message, in ms since 1970 (upstream).
 const FIRST_POP_TIME: &str = "1ST_POP_TIME";
 
@@ -218,7 +221,8 @@ impl PopReviveService {
             committed: begin,
             proposed: None,
         };
-        let is_read = !self.is_stopped() && leases.replace(reading, era);
+        let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
+        let is_read = !self.is_stopped() && leases.replace(reading, era, held_until);
         tracing::debug!(records = next - begin, is_read, "read the leases");
         is_read
     }
@@ -323,6 +327,7 @@ impl PopReviveService {
             );
         }
         leases.set_full(batches > MAX_BATCHES);
+        leases.forget_unclaimed(node.clock.now_ms());
         if let Some((offset, _)) = progress.proposed.take_if(|(_, log)| *log <= safe) {
             metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
             progress.committed = offset;

@@ -9,6 +9,7 @@ use ::grpc::code;
 use ::grpc::message::*;
 use admin::AdminClient;
 use broker::BrokerConfig;
+use broker_core::metadata::topic::LEASE_TOPIC;
 use futures::channel::mpsc;
 use harness::{
     AdjustableClock, TestBroker, eventually, free_port, name_server, small_config, start_broker,
@@ -522,6 +523,49 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
         clock.set_forward(Duration::from_secs(45));
         eventually("the lease is renewed", async || due() > before).await;
     }
+    assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_restart_only_the_push_consumers_that_return_keep_their_messages() {
+    let clock = Arc::new(AdjustableClock::default());
+    let (rig, port) = rig(&clock).await;
+    let push = ReceiveMessageRequest {
+        auto_renew: true,
+        ..poll("G", "T")
+    };
+    let mut got = Vec::new();
+    for id in ["returns", "gone"] {
+        let client = GrpcTestClient::connect(port, id).await;
+        client.send("T", id, SystemProperties::default()).await;
+        got.extend(client.receive(push.clone()).await.unwrap());
+    }
+    let directory = rig.stop().await;
+    // The broker is away for longer than a lease lasts.
+    clock.set_forward(Duration::from_mins(5));
+    let port = free_port();
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock(Arc::clone(&clock))
+        .config(|config| config.grpc_server_port = port)
+        .start()
+        .await;
+    let state = &rig.broker.state;
+    state.leases.wait_loaded().await;
+    let client = GrpcTestClient::connect(port, "returns").await;
+    let beat: HeartbeatResponse = client.call("Heartbeat", HeartbeatRequest::default()).await;
+    assert_eq!(beat.status.unwrap().code, code::OK);
+    let records = || state.store.max_offset(LEASE_TOPIC, 0);
+    let before = records();
+    clock.set_forward(Duration::from_secs(35));
+    eventually("the lease is renewed", async || records() > before).await;
+
+    clock.set_forward(Duration::from_secs(30));
+    let other = GrpcTestClient::connect(port, "other").await;
+    let again = other.receive(poll("G", "T")).await.unwrap();
+    let bodies: Vec<&[u8]> = again.iter().map(|message| &*message.body).collect();
+    assert_eq!(bodies, [b"gone"]);
     assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
     rig.stop().await;
 }

@@ -24,7 +24,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use tokio::sync::watch;
 
-use self::queue::{PopLeaseChange, QueuePopLeases};
+use self::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
 
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -105,6 +105,23 @@ impl GroupTopicPopLeases {
     }
 }
 
+/// A batch whose lease the broker renews for its holder.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HeldPopBatch {
+    /// The consumer group.
+    pub group: Box<str>,
+    /// The topic.
+    pub topic: Box<str>,
+    /// The queue.
+    pub queue: PopQueueId,
+    /// The batch.
+    pub batch: PopBatchId,
+    /// The lease lasts at least until this time, in ms since 1970.
+    pub until: i64,
+}
+
+type PopBatchesByHolder = HashMap<PopLeaseHolder, Vec<HeldPopBatch>>;
+
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
 pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
@@ -154,6 +171,8 @@ pub struct PopLeaseTable {
     /// Incremented each time the table is cleared. Leases that were read for an earlier value are
     /// ignored.
     era: Mutex<u64>,
+    /// Batches that were read from the log, until their holders are back.
+    unclaimed: Mutex<PopBatchesByHolder>,
     /// Whether there are too many leases.
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
@@ -167,6 +186,7 @@ impl Default for PopLeaseTable {
             table: RwLock::default(),
             known: watch::Sender::new(false),
             era: Mutex::default(),
+            unclaimed: Mutex::default(),
             is_full: AtomicBool::new(false),
             random: AtomicU64::new(0),
             alarm: PopReviveAlarm::default(),
@@ -261,6 +281,7 @@ impl PopLeaseTable {
         let mut era = self.era.lock();
         *era += 1;
         self.known.send_replace(false);
+        self.unclaimed.lock().clear();
         let table = std::mem::take(&mut *self.table.write());
         for consumption in table.values().flat_map(HashMap::values) {
             consumption.book.lock().closed = true;
@@ -270,10 +291,25 @@ impl PopLeaseTable {
     }
 
     /// Sets leases that were read from the log. Returns false if the table was cleared since `era`.
-    pub fn replace(&self, reading: PopLeaseTableLoader, era: u64) -> bool {
+    ///
+    /// Nobody could renew leases while there was no master. So those with a holder last at least
+    /// until `held_until`, and wait for [`Self::claim`].
+    pub fn replace(&self, mut reading: PopLeaseTableLoader, era: u64, held_until: i64) -> bool {
         let current = self.era.lock();
         if *current != era {
             return false;
+        }
+        let mut unclaimed = PopBatchesByHolder::new();
+        for (group, topic, queue, leases) in reading.queues() {
+            for (holder, batch) in leases.prolong_held(held_until) {
+                unclaimed.entry(holder).or_default().push(HeldPopBatch {
+                    group: group.into(),
+                    topic: topic.into(),
+                    queue,
+                    batch,
+                    until: held_until,
+                });
+            }
         }
         let mut table = PopLeasesByGroup::new();
         for ((group, topic), queues) in reading.0 {
@@ -293,8 +329,23 @@ impl PopLeaseTable {
         for consumption in before.values().flat_map(HashMap::values) {
             consumption.book.lock().closed = true;
         }
+        *self.unclaimed.lock() = unclaimed;
         self.known.send_replace(true);
         true
+    }
+
+    /// Takes the batches that this holder had when the leases were read from the log. The caller
+    /// renews them from now on.
+    pub fn claim(&self, holder: PopLeaseHolder) -> Vec<HeldPopBatch> {
+        self.unclaimed.lock().remove(&holder).unwrap_or_default()
+    }
+
+    /// Forgets the holders that have not come back in time.
+    pub fn forget_unclaimed(&self, now: i64) {
+        let is_waiting = |batches: &[HeldPopBatch]| batches.first().is_some_and(|b| b.until > now);
+        self.unclaimed
+            .lock()
+            .retain(|_, batches| is_waiting(batches));
     }
 
     /// A random number that decides where a pop begins (SplitMix64, with a fixed seed).

@@ -5,6 +5,7 @@
 //! leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 
 /// Most messages in a batch, as in upstream. Each has one bit in [`LeasedPopBatch::open`].
 pub const MAX_BATCH: usize = 32;
@@ -20,6 +21,10 @@ pub struct PopBatchId {
     pub pop_time: i64,
 }
 
+/// Identifies a consumer whose leases the broker renews for as long as it is connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct PopLeaseHolder(pub NonZeroU64);
+
 /// Messages that were handed out together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeasedPopBatch {
@@ -31,6 +36,8 @@ pub struct LeasedPopBatch {
     pub distances: Box<[u32]>,
     /// Set if the queue is consumed in order.
     pub order: Option<Box<OrderedPopBatchInfo>>,
+    /// Set if the broker renews the lease for this consumer.
+    pub holder: Option<PopLeaseHolder>,
 }
 
 /// What a batch of an ordered queue has in addition.
@@ -63,6 +70,7 @@ impl LeasedPopBatch {
             open,
             distances: if follow { Box::default() } else { distances },
             order: order.map(Box::new),
+            holder: None,
         })
     }
 
@@ -285,13 +293,22 @@ impl QueuePopLeases {
         Some((new, [released, leased]))
     }
 
-    /// Changes the end of the leases of a whole batch, which keeps its id. Returns `None` if it is
-    /// completely acknowledged.
-    pub fn renew(&self, id: PopBatchId, until: i64) -> Option<PopLeaseChange> {
+    /// Changes the end of the leases of a whole batch and its holder. The batch keeps its id.
+    /// Returns `None` if it is completely acknowledged.
+    pub fn renew(
+        &self,
+        id: PopBatchId,
+        until: i64,
+        holder: Option<PopLeaseHolder>,
+    ) -> Option<PopLeaseChange> {
         let batch = self.batches.get(&id)?.clone();
         Some(PopLeaseChange::Leased {
             id,
-            batch: LeasedPopBatch { until, ..batch },
+            batch: LeasedPopBatch {
+                until,
+                holder,
+                ..batch
+            },
             next: self.next,
         })
     }
@@ -432,6 +449,19 @@ impl QueuePopLeases {
         for (id, messages) in lost {
             self.take(id, messages);
         }
+    }
+
+    /// Lets the leases that have a holder last at least until this time, and returns them.
+    pub fn prolong_held(&mut self, until: i64) -> Vec<(PopLeaseHolder, PopBatchId)> {
+        let mut held = Vec::new();
+        for (id, batch) in &mut self.batches {
+            let Some(holder) = batch.holder else { continue };
+            self.due.remove(&(batch.until, *id));
+            batch.until = batch.until.max(until);
+            self.due.insert((batch.until, *id));
+            held.push((holder, *id));
+        }
+        held
     }
 
     /// Whether the queue was last read in order.

@@ -15,8 +15,16 @@
 //! | 3: start, pop time, messages | 8, 8, 4 |
 //!
 //! Numbers are big-endian.
+//!
+//! The holder of a batch is written before it, as a change of kind 3 without messages whose start
+//! is the holder. Earlier versions refuse a record with an unknown kind, but this changes nothing
+//! for them.
 
-use super::queue::{LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopBatchId, PopLeaseChange};
+use std::num::NonZeroU64;
+
+use super::queue::{
+    LeasedPopBatch, MAX_BATCH, OrderedPopBatchInfo, PopBatchId, PopLeaseChange, PopLeaseHolder,
+};
 use super::{PopQueueId, PopTopicKind};
 
 const VERSION: u8 = 1;
@@ -53,6 +61,20 @@ impl PopLeaseRecordWriter {
 
     /// Appends a change.
     pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
+        if let PopLeaseChange::Leased { batch, .. } = change
+            && let Some(holder) = batch.holder
+        {
+            let id = PopBatchId {
+                start: holder.0.get().cast_signed(),
+                pop_time: 0,
+            };
+            self.push(
+                group,
+                topic,
+                queue,
+                &PopLeaseChange::Released { id, messages: 0 },
+            );
+        }
         if self.body.is_empty() {
             self.body.push(VERSION);
         }
@@ -134,6 +156,7 @@ pub fn read(
         return Err(MalformedPopLeaseRecord);
     }
     let (mut group, mut topic) = ("", "");
+    let mut holder = None;
     while !fields.0.is_empty() {
         if fields.byte()? == 1 {
             group = fields.name()?;
@@ -150,14 +173,19 @@ pub fn read(
             0 => PopLeaseChange::Restarted {
                 next: fields.long()?,
             },
-            kind @ (1 | 2) => fields.leased(kind == 2)?,
+            kind @ (1 | 2) => fields.leased(kind == 2, holder.take())?,
             3 => PopLeaseChange::Released {
                 id: fields.id()?,
                 messages: u32::from_be_bytes(fields.array()?),
             },
             _ => return Err(MalformedPopLeaseRecord),
         };
-        take(group, topic, PopQueueId { source, id }, change);
+        match change {
+            PopLeaseChange::Released { id, messages: 0 } => {
+                holder = NonZeroU64::new(id.start.cast_unsigned()).map(PopLeaseHolder);
+            }
+            change => take(group, topic, PopQueueId { source, id }, change),
+        }
     }
     Ok(())
 }
@@ -211,7 +239,11 @@ impl<'a> PopLeaseRecordReader<'a> {
         (0..count).map(|_| entry(self)).collect()
     }
 
-    fn leased(&mut self, is_ordered: bool) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
+    fn leased(
+        &mut self,
+        is_ordered: bool,
+        holder: Option<PopLeaseHolder>,
+    ) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
         let id = self.id()?;
         let until = self.long()?;
         let open = u32::from_be_bytes(self.array()?);
@@ -235,6 +267,7 @@ impl<'a> PopLeaseRecordReader<'a> {
             open,
             distances,
             order,
+            holder,
         };
         Ok(PopLeaseChange::Leased { id, batch, next })
     }

@@ -1,4 +1,5 @@
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use super::queue::*;
 use super::record::{MalformedPopLeaseRecord, PopLeaseRecordWriter, read};
@@ -235,8 +236,8 @@ fn leases_are_void_when_they_must_be_read_again() {
     let leases = PopLeaseTable::default();
     let late = leases.invalidate();
     let era = leases.invalidate();
-    assert!(!leases.replace(PopLeaseTableLoader::default(), late));
-    assert!(leases.replace(PopLeaseTableLoader::default(), era) && leases.is_loaded());
+    assert!(!leases.replace(PopLeaseTableLoader::default(), late, 0));
+    assert!(leases.replace(PopLeaseTableLoader::default(), era, 0) && leases.is_loaded());
     let consumption = leases.open("G", "T");
     assert!(consumption.lock().is_some());
     assert!(Arc::ptr_eq(&consumption, &leases.open("G", "T")));
@@ -247,6 +248,34 @@ fn leases_are_void_when_they_must_be_read_again() {
     let consumption = leases.open("G", "T");
     leases.invalidate();
     assert!(consumption.lock().is_none() && !leases.is_loaded());
+}
+
+#[test]
+fn holders_are_read_from_a_summary_and_claim_their_batches_once() {
+    let holder = |number| PopLeaseHolder(NonZeroU64::new(number).unwrap());
+    let mut queue = QueuePopLeases::new(0);
+    let ids = [0, 1, 2].map(|offset| leased(&mut queue, &[offset], offset + 1, 0));
+    for (id, number) in [(ids[0], u64::MAX), (ids[2], 2)] {
+        queue.apply(&queue.renew(id, 2_000, Some(holder(number))).unwrap());
+    }
+    let mut writer = PopLeaseRecordWriter::default();
+    for change in queue.summary() {
+        writer.push("G", "T", TOPIC, &change);
+    }
+    let mut reading = PopLeaseTableLoader::default();
+    reading.record(writer.body(), |_, _, _| true).unwrap();
+    assert_eq!(*reading.queues().next().unwrap().3, queue);
+
+    let table = PopLeaseTable::default();
+    assert!(table.replace(reading, table.invalidate(), 9_000));
+    let consumption = table.find("G", "T").unwrap();
+    let mut queue = consumption.lock().unwrap().queues[&TOPIC].clone();
+    assert_eq!(queue.expired(8_999, 9).batches, [(ids[1], vec![1])]);
+    table.forget_unclaimed(8_999);
+    let claim = |number| table.claim(holder(number)).pop().map(|held| held.batch);
+    assert_eq!((claim(u64::MAX), claim(u64::MAX)), (Some(ids[0]), None));
+    table.forget_unclaimed(9_000);
+    assert_eq!(claim(2), None);
 }
 
 #[test]
