@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -14,6 +15,7 @@ use clap::{Args, ValueEnum};
 
 use super::cost::{self, BenchCostCheckArgs};
 use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
+use super::summary::{BenchScenarioResult, SavedBenchResults, ThroughputRatio};
 use super::{failover, scenarios};
 
 #[derive(Args, Debug)]
@@ -52,7 +54,8 @@ pub(crate) struct BenchCompareArgs {
     /// A directory on a slow device, for the row `throttled`.
     #[arg(long)]
     pub(super) throttled_dir: Option<PathBuf>,
-    /// Write the results into this Markdown file, between the marks of each row.
+    /// Write the results into this Markdown file, between the marks of each row, and update its
+    /// summary and its chart.
     #[arg(long)]
     write: Option<PathBuf>,
     /// Directory for the servers' stores (15 GB at most by default). Default: a temporary
@@ -153,6 +156,11 @@ const ALL: [BenchScenario; 26] = [
     BenchScenario::Failover,
 ];
 
+/// The name in the marks of the summary.
+const SUMMARY: &str = "summary";
+/// Marks a row whose upstream was still getting faster.
+const NOT_WARM: &str = " †";
+
 /// Seconds at the beginning of each run that are not measured.
 const SHORT_WARMUP: f64 = 1.0;
 
@@ -190,6 +198,8 @@ pub(super) struct BenchResultRow {
     pub(super) range: String,
     pub(super) bar: String,
     pub(super) met: Option<bool>,
+    /// Set if the row compares our messages a second with upstream's.
+    pub(super) throughput: Option<ThroughputRatio>,
 }
 
 impl BenchResultRow {
@@ -203,6 +213,7 @@ impl BenchResultRow {
             range: String::new(),
             bar: format!("≤ {bar} {unit}"),
             met: Some(ours <= bar),
+            throughput: None,
         }
     }
 
@@ -306,6 +317,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
     if let Some(file) = &args.write {
         let text =
             fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?;
+        find_marks(&text, SUMMARY)?;
         for row in &rows {
             find_marks(&text, &name_of(*row))
                 .with_context(|| format!("{} has no place for the row", file.display()))?;
@@ -323,6 +335,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
         cache: cache_dir()?,
         warmed: RefCell::default(),
     };
+    let run = describe_run();
     let mut failed = Vec::new();
     for row in rows {
         eprintln!("row {} …", name_of(row));
@@ -331,21 +344,47 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
         let _ = fs::remove_dir_all(&bench.dir);
         match lines {
             Ok(lines) => {
-                let text = bench.render(row, &lines);
+                let text = format!("{run}:\n{}", bench.render(row, &lines));
                 print!("\n{text}");
                 if let Some(file) = &args.write {
                     write_between_marks(file, &name_of(row), &text)?;
+                    update_summary(file, row, &run, lines)?;
                 }
             }
             // If one row cannot be measured on this machine, the others still are.
             Err(error) => {
                 eprintln!("row {}: {error:#}", name_of(row));
                 failed.push(name_of(row));
+                bench.warmed.take();
             }
         }
     }
     ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));
     Ok(())
+}
+
+fn update_summary(
+    page: &Path,
+    row: BenchScenario,
+    run: &str,
+    lines: Vec<BenchResultRow>,
+) -> Result<()> {
+    let mut results = SavedBenchResults::load(page)?;
+    results.replace(BenchScenarioResult {
+        scenario: name_of(row),
+        run: run.to_owned(),
+        missed: lines
+            .iter()
+            .filter(|line| line.met == Some(false))
+            .map(|line| line.what.clone())
+            .collect(),
+        throughput: lines
+            .into_iter()
+            .filter_map(|line| line.throughput)
+            .collect(),
+    });
+    results.save(page)?;
+    write_between_marks(page, SUMMARY, &results.summary())
 }
 
 /// Runs a measurement of our broker alone, in a directory of its own.
@@ -521,17 +560,15 @@ impl BenchContext<'_> {
             };
         original.freeze(true)?;
         ours.freeze(true)?;
-        let mut title = label.to_owned();
-        if original.side == BrokerImplementation::Original {
+        let upstream_warm = if original.side == BrokerImplementation::Original {
             let (warm, warmed) = self.warm(|| measure(original, WARMING_RUN, 0.0))?;
             eprintln!("{label}: {warmed}");
             self.warmed.borrow_mut().push(format!("{label} {warmed}"));
-            if !warm {
-                title.push_str(" †");
-            }
+            Some(warm)
         } else {
             measure(original, SHORT_WARMUP, 0.0)?;
-        }
+            None
+        };
         measure(ours, SHORT_WARMUP, 0.0)?;
         let mut pairs = Vec::new();
         for n in 1..=self.args.pairs {
@@ -548,7 +585,10 @@ impl BenchContext<'_> {
         }
         original.freeze(false)?;
         ours.freeze(false)?;
-        Ok(measures.iter().map(|m| m.line(&title, &pairs)).collect())
+        Ok(measures
+            .iter()
+            .map(|m| m.line(label, upstream_warm, &pairs))
+            .collect())
     }
 
     /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
@@ -575,13 +615,7 @@ impl BenchContext<'_> {
         let mut t = String::new();
         let _ = writeln!(
             t,
-            "{}, {} cores, Linux {}, {}: `bench compare --rows {} --pairs {} --duration {} --warmup {}`\n",
-            jiff::Timestamp::now().strftime("%Y-%m-%d"),
-            std::thread::available_parallelism().map_or(0, usize::from),
-            fs::read_to_string("/proc/sys/kernel/osrelease")
-                .unwrap_or_default()
-                .trim(),
-            cpu_model(),
+            "`bench compare --rows {} --pairs {} --duration {} --warmup {}`\n",
             name_of(row),
             args.pairs,
             args.duration,
@@ -621,6 +655,28 @@ impl BenchContext<'_> {
     }
 }
 
+/// The date, the commit that is checked out in the current directory, and the machine.
+fn describe_run() -> String {
+    let commit = Command::new("git")
+        .args(["describe", "--always", "--dirty", "--exclude=*"])
+        .output()
+        .ok()
+        .filter(|output| output.status.success())
+        .map_or("unknown".into(), |output| {
+            String::from_utf8_lossy(&output.stdout).into_owned()
+        });
+    format!(
+        "{}, commit {}, {} cores, Linux {}, {}",
+        jiff::Timestamp::now().strftime("%Y-%m-%d"),
+        commit.trim(),
+        std::thread::available_parallelism().map_or(0, usize::from),
+        fs::read_to_string("/proc/sys/kernel/osrelease")
+            .unwrap_or_default()
+            .trim(),
+        cpu_model(),
+    )
+}
+
 fn cpu_model() -> String {
     fs::read_to_string("/proc/cpuinfo")
         .unwrap_or_default()
@@ -657,7 +713,13 @@ fn describe_pair(a: &BenchLoadReport, b: &BenchLoadReport) -> String {
 }
 
 impl ComparedBenchMetric {
-    fn line(&self, label: &str, pairs: &[(BenchLoadReport, BenchLoadReport)]) -> BenchResultRow {
+    /// `upstream_warm` is `None` if our broker is compared with itself.
+    fn line(
+        &self,
+        label: &str,
+        upstream_warm: Option<bool>,
+        pairs: &[(BenchLoadReport, BenchLoadReport)],
+    ) -> BenchResultRow {
         let better: Vec<f64> = pairs
             .iter()
             .map(|(a, b)| {
@@ -676,8 +738,22 @@ impl ComparedBenchMetric {
                 self.unit
             )
         };
+        let mark = if upstream_warm == Some(false) {
+            NOT_WARM
+        } else {
+            ""
+        };
         BenchResultRow {
-            what: format!("{label} {}", self.what),
+            throughput: upstream_warm
+                .filter(|_| self.more_is_better)
+                .map(|warm| ThroughputRatio {
+                    load: label.to_owned(),
+                    median: middle,
+                    low,
+                    high,
+                    warm,
+                }),
+            what: format!("{label}{mark} {}", self.what),
             original: side(&|p| (self.value)(&p.0)),
             ours: side(&|p| (self.value)(&p.1)),
             better: format!("{middle:.2}×"),

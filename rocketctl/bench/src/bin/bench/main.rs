@@ -16,6 +16,8 @@ mod failover;
 mod scenarios;
 #[cfg(target_os = "linux")]
 mod servers;
+#[cfg(target_os = "linux")]
+mod summary;
 
 #[cfg(target_os = "linux")]
 fn main() -> std::process::ExitCode {

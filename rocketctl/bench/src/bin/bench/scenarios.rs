@@ -49,7 +49,7 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         )?;
         let p99 = (text == "64x1").then_some(4.0);
         lines.extend(bench.pairs(
-            text,
+            &format!("send {text}"),
             [&original, &ours],
             &|servers| sends(servers, connections, window),
             &[
@@ -202,7 +202,7 @@ pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         send_messages(&BenchWorkload { queues: 1, ..load }, MESSAGES)?;
     }
     bench.pairs(
-        "messages that a filter with three terms looks at, 1 in 1,000 matches, one consumer",
+        "SQL92 filter, one consumer",
         [&original, &ours],
         &|servers| filtering(sends(servers, 1, 1)),
         &[ComparedBenchMetric::tps(5.0), ComparedBenchMetric::cpu(5.0)],
@@ -341,7 +341,7 @@ pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     }
     lines.extend(popping(
         bench,
-        "gRPC receive and acknowledgement of 32, 4x1",
+        "gRPC receive of 32, 4x1",
         [&original, &ours],
         &|servers| Some(servers.grpc()),
         &[ComparedBenchMetric::cpu(4.0), ComparedBenchMetric::tps(1.0)],
@@ -365,7 +365,7 @@ pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     make_topic(&ours, POPPED, 4)?;
     popping(
         bench,
-        "pop of 32 through remoting, 32 acknowledgements, 4x1",
+        "pop of 32 through remoting, 4x1",
         [&original, &ours],
         &|_| None,
         &[ComparedBenchMetric::cpu(3.0), ComparedBenchMetric::tps(1.0)],
@@ -1049,7 +1049,7 @@ pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         )?;
         for (connections, window) in [(4, 1), (16, 1), (64, 1), (16, 32)] {
             lines.extend(bench.pairs(
-                &format!("dledger group of 3, {connections}x{window}"),
+                &format!("dledger {connections}x{window}"),
                 [&original, &ours],
                 &|servers| sends(servers, connections, window),
                 &[
@@ -1071,7 +1071,7 @@ pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         SYNC,
     )?;
     lines.extend(bench.pairs(
-        "dledger group of 3, ours with SYNC_FLUSH on all, upstream without, 64x1",
+        "dledger 64x1, only ours with SYNC_FLUSH",
         [&original, &ours],
         &|servers| sends(servers, 64, 1),
         &[ComparedBenchMetric::tps(3.0)],

@@ -1,0 +1,137 @@
+//! The summary and the chart at the top of `docs/performance.md`. Both are generated from
+//! `performance.json` beside it, so their form can change without a new measurement.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+/// The path of the chart, relative to the page.
+const CHART: &str = "images/performance.svg";
+
+/// The last results of all scenarios.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct SavedBenchResults(Vec<BenchScenarioResult>);
+
+/// What the summary needs of one block of the page.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct BenchScenarioResult {
+    pub(super) scenario: String,
+    /// Date, commit and machine.
+    pub(super) run: String,
+    pub(super) throughput: Vec<ThroughputRatio>,
+    /// The rows that miss their bar.
+    pub(super) missed: Vec<String>,
+}
+
+/// Our messages a second divided by upstream's, over all pairs of runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct ThroughputRatio {
+    pub(super) load: String,
+    pub(super) median: f64,
+    pub(super) low: f64,
+    pub(super) high: f64,
+    /// Whether upstream had stopped getting faster. If not, the ratio must not be quoted.
+    pub(super) warm: bool,
+}
+
+impl SavedBenchResults {
+    pub(super) fn load(page: &Path) -> Result<Self> {
+        let file = page.with_extension("json");
+        match fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            read => serde_json::from_slice(&read?)
+                .with_context(|| format!("reading {}", file.display())),
+        }
+    }
+
+    /// Writes the results and their chart beside the page.
+    pub(super) fn save(&self, page: &Path) -> Result<()> {
+        let json = serde_json::to_string_pretty(self)? + "\n";
+        fs::write(page.with_extension("json"), json)?;
+        let chart = page.with_file_name(CHART);
+        fs::create_dir_all(chart.with_file_name(""))?;
+        Ok(fs::write(chart, self.chart())?)
+    }
+
+    pub(super) fn replace(&mut self, result: BenchScenarioResult) {
+        match self
+            .0
+            .iter_mut()
+            .find(|old| old.scenario == result.scenario)
+        {
+            Some(old) => *old = result,
+            None => self.0.push(result),
+        }
+    }
+
+    fn ratios(&self, warm: bool) -> impl Iterator<Item = &ThroughputRatio> {
+        let all = self.0.iter().flat_map(|result| &result.throughput);
+        all.filter(move |ratio| ratio.warm == warm)
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let mut text =
+            format!("![Messages a second, as a multiple of Apache RocketMQ's]({CHART})\n\n");
+        for run in BTreeSet::from_iter(self.0.iter().map(|result| &result.run)) {
+            let _ = writeln!(text, "- Measured on {run}.");
+        }
+        let _ = writeln!(
+            text,
+            "- Loads left out of the chart (†): {}.",
+            self.ratios(false).count()
+        );
+        for row in self.0.iter().flat_map(|result| &result.missed) {
+            let _ = writeln!(text, "- Misses its bar: {row}.");
+        }
+        text
+    }
+
+    /// A bar for each load, with a line for its range. The background is opaque, because an image
+    /// does not know the colours of the page that shows it.
+    fn chart(&self) -> String {
+        const LEFT: f64 = 290.0;
+        const BAR_SPACE: f64 = 400.0;
+        const TOP: usize = 56;
+        const ROW: usize = 24;
+        let scale = BAR_SPACE
+            / self
+                .ratios(true)
+                .map(|ratio| ratio.high)
+                .fold(1.0, f64::max);
+        let bottom = TOP + ROW * self.ratios(true).count();
+        let (height, parity) = (bottom + 32, LEFT + scale);
+        let mut svg = format!(
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="760" height="{height}" viewBox="0 0 760 {height}" font-family="sans-serif" font-size="13" fill="#1f2328">
+<rect width="760" height="{height}" rx="6" fill="#fff"/>
+<text x="16" y="24" font-size="15" font-weight="bold">Messages a second, as a multiple of Apache RocketMQ's</text>
+<text x="16" y="42" fill="#59636e">Bar: median of the pairs of runs. Line: their range.</text>
+"##
+        );
+        for (n, ratio) in self.ratios(true).enumerate() {
+            let y = TOP + ROW * n + ROW / 2;
+            let (low, high) = (LEFT + ratio.low * scale, LEFT + ratio.high * scale);
+            let _ = writeln!(
+                svg,
+                r##"<g transform="translate(0 {y})"><text x="{}" y="4" text-anchor="end">{}</text><rect x="{LEFT}" y="-8" width="{:.1}" height="16" fill="#7db4ea"/><path d="M{low:.1} 0H{high:.1}" stroke="#1f2328"/><text x="{:.1}" y="4">{:.1}×</text></g>"##,
+                LEFT - 8.0,
+                ratio.load,
+                ratio.median * scale,
+                high + 6.0,
+                ratio.median,
+            );
+        }
+        let _ = writeln!(
+            svg,
+            r##"<path d="M{parity:.1} {TOP}V{bottom}" stroke="#59636e" stroke-dasharray="3"/>
+<text x="{parity:.1}" y="{}" text-anchor="middle" fill="#59636e">Apache RocketMQ = 1×</text>
+</svg>"##,
+            bottom + 16
+        );
+        svg
+    }
+}
