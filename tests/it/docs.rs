@@ -157,7 +157,7 @@ fn the_site_has_every_page_and_no_broken_link() {
                 _ if directory.is_empty() => target.to_owned(),
                 _ => format!("{directory}/{target}"),
             };
-            if target.ends_with(".png") {
+            if target.ends_with(".png") || target.ends_with(".svg") {
                 let image = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
                     .join("../docs")
                     .join(target);

@@ -820,6 +820,11 @@ fn write_between_marks(file: &Path, row: &str, text: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::summary::CHART;
+
+    fn page() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/performance.md")
+    }
 
     #[test]
     fn the_median_is_the_middle() {
@@ -868,10 +873,47 @@ mod tests {
 
     #[test]
     fn every_row_has_its_place_in_the_documentation() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/performance.md");
-        let text = fs::read_to_string(file).unwrap();
+        let text = fs::read_to_string(page()).unwrap();
         for row in ALL {
             find_marks(&text, &name_of(row)).unwrap();
         }
+    }
+
+    #[test]
+    fn the_summary_and_the_chart_show_the_saved_results() {
+        let page = page();
+        let results = SavedBenchResults::load(&page).unwrap();
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            results.save(&page).unwrap();
+            write_between_marks(&page, SUMMARY, &results.summary()).unwrap();
+        }
+        let hint = "outdated: run UPDATE_DOCS=1 cargo test -p bench";
+        let text = fs::read_to_string(&page).unwrap();
+        assert_eq!(
+            text[find_marks(&text, SUMMARY).unwrap()],
+            results.summary(),
+            "{hint}"
+        );
+        let chart = fs::read_to_string(page.with_file_name(CHART)).unwrap();
+        assert_eq!(chart, results.chart(), "{hint}");
+        for ratio in results.ratios(false) {
+            assert!(!chart.contains(&format!(">{}<", ratio.load)), "{ratio:?}");
+        }
+    }
+
+    #[test]
+    fn the_readme_quotes_ratios_against_a_warm_upstream() {
+        let results = SavedBenchResults::load(&page()).unwrap();
+        let cells = ["send 16x1", "pull of 32, 4x1", "dledger 16x1"].map(|load| {
+            let ratio = results.ratios(true).find(|ratio| ratio.load == load);
+            let ratio = ratio.unwrap_or_else(|| panic!("{load} must not be quoted"));
+            format!(
+                "**{:.1}×** ({:.1}–{:.1})",
+                ratio.median, ratio.low, ratio.high
+            )
+        });
+        let row = cells.join(" | ");
+        let readme = fs::read_to_string(page().with_file_name("../README.md")).unwrap();
+        assert!(readme.contains(&row), "README.md lacks {row}");
     }
 }

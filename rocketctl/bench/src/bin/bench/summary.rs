@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 /// The path of the chart, relative to the page.
-const CHART: &str = "images/performance.svg";
+pub(super) const CHART: &str = "images/performance.svg";
 
 /// The last results of all scenarios.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl SavedBenchResults {
         }
     }
 
-    fn ratios(&self, warm: bool) -> impl Iterator<Item = &ThroughputRatio> {
+    pub(super) fn ratios(&self, warm: bool) -> impl Iterator<Item = &ThroughputRatio> {
         let all = self.0.iter().flat_map(|result| &result.throughput);
         all.filter(move |ratio| ratio.warm == warm)
     }
@@ -93,7 +93,7 @@ impl SavedBenchResults {
 
     /// A bar for each load, with a line for its range. The background is opaque, because an image
     /// does not know the colours of the page that shows it.
-    fn chart(&self) -> String {
+    pub(super) fn chart(&self) -> String {
         const LEFT: f64 = 290.0;
         const BAR_SPACE: f64 = 400.0;
         const TOP: usize = 56;
