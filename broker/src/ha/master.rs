@@ -152,7 +152,7 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
 }
 
 /// What a step of [`step`] did.
-enum HaIoProgress {
+enum HaStepOutcome {
     Heard(usize),
     Sent(usize),
 }
@@ -162,17 +162,17 @@ async fn step(
     stream: &mut MaybeTlsStream,
     input: &mut [u8],
     unsent: &[u8],
-) -> io::Result<HaIoProgress> {
+) -> io::Result<HaStepOutcome> {
     std::future::poll_fn(|cx| {
         let mut read = ReadBuf::new(input);
         if let Poll::Ready(done) = Pin::new(&mut *stream).poll_read(cx, &mut read) {
-            return Poll::Ready(done.map(|()| HaIoProgress::Heard(read.filled().len())));
+            return Poll::Ready(done.map(|()| HaStepOutcome::Heard(read.filled().len())));
         }
         if unsent.is_empty() {
             return Poll::Pending;
         }
         let sent = ready!(Pin::new(&mut *stream).poll_write(cx, unsent))?;
-        Poll::Ready(Ok(HaIoProgress::Sent(sent)))
+        Poll::Ready(Ok(HaStepOutcome::Sent(sent)))
     })
     .await
 }
@@ -233,9 +233,9 @@ impl<'a> HaConnection<'a> {
             let moved = self.node.ha.wake.moved_unless(|| store.written() > next);
             tokio::select! {
                 done = step(stream, &mut input, &self.out[self.sent..]) => match done {
-                    Ok(HaIoProgress::Heard(0)) => return Ok(()),
-                    Ok(HaIoProgress::Heard(n)) => self.handle_reports(&input[..n])?,
-                    Ok(HaIoProgress::Sent(n)) => {
+                    Ok(HaStepOutcome::Heard(0)) => return Ok(()),
+                    Ok(HaStepOutcome::Heard(n)) => self.handle_reports(&input[..n])?,
+                    Ok(HaStepOutcome::Sent(n)) => {
                         self.sent += n;
                         self.wrote_at = Instant::now();
                     }

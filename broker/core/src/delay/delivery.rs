@@ -177,7 +177,7 @@ pub struct DueMessageDeliverer {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
-    already_sent: Mutex<EscapedMessageOffsets>,
+    already_sent: Mutex<AlreadyForwardedRecords>,
     /// End of the last segment whose deletion has waited for all messages of this delivery.
     awaited_segment_end: AtomicU64,
 }
@@ -185,9 +185,9 @@ pub struct DueMessageDeliverer {
 /// Positions in the log of messages that another master has stored, while others of their batch
 /// have to be sent again.
 #[derive(Debug, Default)]
-struct EscapedMessageOffsets(HashSet<i64>);
+struct AlreadyForwardedRecords(HashSet<i64>);
 
-impl EscapedMessageOffsets {
+impl AlreadyForwardedRecords {
     /// The messages of a batch that must be sent, by their positions.
     fn unsent(&self, batch: &[i64]) -> Vec<usize> {
         let is_open = |at: &usize| !self.0.contains(&batch[*at]);
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn what_another_master_has_stored_is_not_sent_again() {
-        let mut sent = EscapedMessageOffsets::default();
+        let mut sent = AlreadyForwardedRecords::default();
         let batch = [10, 20, 30, 40];
         assert_eq!(sent.unsent(&batch), [0, 1, 2, 3]);
         let refused = || Err("busy".to_owned());
