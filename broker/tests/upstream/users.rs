@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use admin::AdminClient;
 use broker::processor::{SERVED_DIRECTLY, served};
@@ -22,6 +22,8 @@ const RECORDED: &str = concat!(
 );
 /// Some requests have no response. A refusal always is one, and needs no time.
 const NO_ANSWER: Duration = Duration::from_secs(60);
+/// How often a request is sent if its connection fails.
+const ATTEMPTS: usize = 3;
 /// Number of requests at the same time.
 const AT_ONCE: usize = 16;
 
@@ -164,7 +166,15 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
         }
         let responses = stream::iter(asks).map(async |ask| {
             let admin = &clients[&(ask.user, ask.password)];
-            admin.invoke(&java, ask.request).await.ok()
+            // A connection that fails on a busy machine says nothing about the request.
+            let began = Instant::now();
+            for _ in 0..ATTEMPTS {
+                let response = admin.invoke(&java, ask.request.clone()).await;
+                if response.is_ok() || began.elapsed() >= NO_ANSWER {
+                    return response.ok();
+                }
+            }
+            None
         });
         let responses: Vec<_> = responses.buffered(AT_ONCE).collect().await;
         let is_unknown = |response: &Option<RemotingCommand>| {

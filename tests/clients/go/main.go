@@ -549,12 +549,22 @@ func restart(r *rig) {
 	var first inbox
 	c := r.push("*", first.handler())
 	first.exactly(before)
+	// The client notes an offset some time after its handler returns, and Shutdown does not wait for
+	// that. So only the last messages may come again.
+	last := numbered("last", 20)
+	sendAll(r, p, last)
+	first.atLeast(last)
 	must(c.Shutdown())
 	after := numbered("after", 20)
 	sendAll(r, p, after)
 	var second inbox
 	r.push("*", second.handler())
-	second.exactly(after)
+	second.atLeast(after)
+	for body, count := range second.bodies() {
+		if strings.HasPrefix(body, "before") || count > 1 {
+			panic(fmt.Sprintf("%q came again", body))
+		}
+	}
 }
 
 func run(name string, scenario func(*rig), r *rig) (verdict string) {
