@@ -96,6 +96,10 @@ alive() { # fails with a message if a server has ended
   done
 }
 still=300 longest=1800 # longest time in seconds without a change of any log or store, and longest time in all
+kill_and_wait() { # kill_and_wait PID: returns when its ports and locks are free
+  kill -9 "$1"
+  while kill -0 "$1" 2>/dev/null; do read -rt 0.1 <> <(:) || :; done
+}
 wait_for() { # wait_for WHAT COMMAND...: waits until COMMAND succeeds; fails when no log or store has grown for long
   local what=$1 from=$SECONDS grew=$SECONDS look=$SECONDS size='' grown; shift
   until "$@" >/dev/null 2>&1; do
@@ -368,8 +372,7 @@ exchange() { # exchange VERSION
     if [ "$how" = kill ]; then
       # Committed offsets are saved every few seconds. A kill may lose the last ones, but no message.
       wait_for "the offsets on disk" committed "$store" "Store_${version//./}_$$" "$fill"
-      kill -9 "$(cat "$home/broker.pid")"
-      while kill -0 "$(cat "$home/broker.pid")" 2>/dev/null; do read -rt 0.1 <> <(:) || :; done
+      kill_and_wait "$(cat "$home/broker.pid")"
     elif [ "$kind" = ours ]; then follow stop
     else follow stop-java; fi
     [ -z "$retain" ] || { cut=$seen seen=; }
@@ -451,7 +454,7 @@ killed() { # killed PART BROKER ADDRESS...: the addresses of all members
   java "${open[@]}" -Xmx512m -Duser.home="$work" -Drocketcluster.killed="$work/$part.killed" -cp "$out/grpc-java-5.2.2/lib/*" rocketcluster.clients.Grpc "${brokers[@]}" & client=$!
   half_way() { grep -q '^half$' "$work/$part.out" || ! kill -0 $client; }
   wait_for "half of the messages" half_way
-  kill -9 "$(cat "$work/$broker$at.pid")"
+  kill_and_wait "$(cat "$work/$broker$at.pid")"
   [ $# -gt 1 ] || start_mortal "$broker$at"
   touch "$work/$part.killed"
   wait $client

@@ -22,8 +22,8 @@ const RECORDED: &str = concat!(
 );
 /// Some requests have no response. A refusal always is one, and needs no time.
 const NO_ANSWER: Duration = Duration::from_secs(60);
-/// How often a request is sent if its connection fails.
-const ATTEMPTS: usize = 3;
+/// How often a request is sent while the broker is too busy for it.
+const ATTEMPTS: usize = 10;
 /// Number of requests at the same time.
 const AT_ONCE: usize = 16;
 
@@ -156,6 +156,11 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
 
     let mut codes: Vec<i32> = served().chain(SERVED_DIRECTLY).collect();
     codes.sort_unstable();
+    // The broker's first decisions are slow, so they do not count.
+    for ask in requests::asks(codes[0]) {
+        let signed = as_user(&scene.admin, ask.user, ask.password).with_timeout(NO_ANSWER);
+        let _ = signed.invoke(&java, ask.request).await;
+    }
     let mut clients = BTreeMap::new();
     let mut table = vec![requests::title()];
     for code in codes {
@@ -166,15 +171,18 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
         }
         let responses = stream::iter(asks).map(async |ask| {
             let admin = &clients[&(ask.user, ask.password)];
-            // A connection that fails on a busy machine says nothing about the request.
+            // Neither a failed connection nor a request that the broker dropped from its queue,
+            // before access control saw it, says anything about permissions.
             let began = Instant::now();
+            let mut response = None;
             for _ in 0..ATTEMPTS {
-                let response = admin.invoke(&java, ask.request.clone()).await;
-                if response.is_ok() || began.elapsed() >= NO_ANSWER {
-                    return response.ok();
+                response = admin.invoke(&java, ask.request.clone()).await.ok();
+                let is_decided = |r: &RemotingCommand| r.code != response_code::SYSTEM_BUSY;
+                if response.as_ref().is_some_and(is_decided) || began.elapsed() >= NO_ANSWER {
+                    break;
                 }
             }
-            None
+            response
         });
         let responses: Vec<_> = responses.buffered(AT_ONCE).collect().await;
         let is_unknown = |response: &Option<RemotingCommand>| {
