@@ -79,6 +79,7 @@ public class Client {
             }
             case "refused" -> {
                 DefaultMQProducer producer = producer();
+                producer.setSendMsgTimeout(60_000); // on a busy machine, the first TLS handshake alone can take the default 3 s
                 try {
                     producer.send(new Message(topic, "e2e".getBytes(StandardCharsets.UTF_8)));
                     throw new IllegalStateException("the message was accepted");
