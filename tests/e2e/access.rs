@@ -1,7 +1,6 @@
 //! Scenarios of addresses and volumes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
@@ -13,7 +12,7 @@ use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{TestNamespace, pod_incarnations, wait_until};
+use crate::kubernetes::{REQUEST_TIMEOUT, TestNamespace, pod_incarnations, wait_until};
 use crate::scenarios::{NAMESRV, RATE, cluster};
 
 /// Messages of each client that speaks gRPC.
@@ -35,6 +34,15 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
             .iter()
             .filter(|b| b.external_address.is_some());
         ensure!(known.count() == 2, "{:?}", status.brokers);
+        let (servers, grpc) = (status.name_servers.as_ref(), status.grpc.as_ref());
+        ensure!(
+            servers.is_some_and(|s| s.external_address.is_some()),
+            "{servers:?}"
+        );
+        ensure!(
+            grpc.is_some_and(|g| g.external_address.is_some()),
+            "{grpc:?}"
+        );
         Ok(status)
     })
     .await?;
@@ -51,15 +59,19 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         .await?;
     // This program runs outside of the cluster.
     let client = RemotingClient::new(ClientConfig::default());
-    let admin = AdminClient::new(client, servers).with_timeout(Duration::from_secs(5));
-    let route = admin.topic_route("inside").await?.context("no route")?;
-    let known: Vec<&String> = route
-        .broker_datas
-        .iter()
-        .flat_map(|b| b.broker_addrs.values())
-        .collect();
-    ensure!(known.len() == 2, "{known:?}");
-    for address in known {
+    let admin = AdminClient::new(client, servers).with_timeout(REQUEST_TIMEOUT);
+    let known = wait_until("a route with both brokers", async || {
+        let route = admin.topic_route("inside").await?.context("no route")?;
+        let known: Vec<String> = route
+            .broker_datas
+            .iter()
+            .flat_map(|b| b.broker_addrs.values().cloned())
+            .collect();
+        ensure!(known.len() == 2, "{known:?}");
+        Ok(known)
+    })
+    .await?;
+    for address in &known {
         admin.broker_runtime_info(address).await?;
         let (host, port) = address.rsplit_once(':').context("no port")?;
         let fast = format!("{host}:{}", port.parse::<u16>()? - 2);

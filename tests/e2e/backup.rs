@@ -63,15 +63,18 @@ fn s3(space: &TestNamespace) -> Value {
 
 /// The address of a cluster's only master.
 async fn master(space: &TestNamespace, cluster: &str) -> Result<String> {
-    let status = space.get::<RocketCluster>(cluster).await?.status;
-    let brokers = status.context("no status")?.brokers;
-    let master = brokers
-        .iter()
-        .find(|b| b.role == Some(BrokerStatusRole::Master));
-    let pod = space.get::<Pod>(&master.context("no master")?.pod).await?;
-    ensure!(is_ready(&pod), "the master is not ready");
-    let ip = pod.status.and_then(|status| status.pod_ip);
-    Ok(format!("{}:10911", ip.context("no address")?))
+    wait_until(&format!("the master of {cluster}"), async || {
+        let status = space.get::<RocketCluster>(cluster).await?.status;
+        let brokers = status.context("no status")?.brokers;
+        let master = brokers
+            .iter()
+            .find(|b| b.role == Some(BrokerStatusRole::Master));
+        let pod = space.get::<Pod>(&master.context("no master")?.pod).await?;
+        ensure!(is_ready(&pod), "the master is not ready");
+        let ip = pod.status.and_then(|status| status.pod_ip);
+        Ok(format!("{}:10911", ip.context("no address")?))
+    })
+    .await
 }
 
 async fn send(broker: &str, bodies: &[&str]) -> Result<()> {

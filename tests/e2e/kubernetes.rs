@@ -29,6 +29,8 @@ pub(crate) const OPERATOR_NAMESPACE: &str = "rocketcluster-system";
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A wait fails if nothing that it watches has changed for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
+/// Limit of a request to a server that is not repeated. It allows for a busy machine.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines of each command's output that are kept after a failure.
 const DIAGNOSIS_LINES: usize = 150;
 /// Label of every namespace that the tests create.
@@ -401,11 +403,16 @@ impl TestNamespace {
             .await?)
     }
 
-    /// Waits until the operator has processed the last change and reports Ready.
+    /// Waits until the operator has processed the last change and reports Ready, with every pod
+    /// healthy. Ready alone does not say that, because it stays true during a rolling restart.
     pub(crate) async fn wait_ready(&self, name: &str) -> Result<RocketCluster> {
         wait_until(&format!("RocketCluster {name} to be Ready"), async || {
             let cluster = self.get::<RocketCluster>(name).await?;
             condition(&cluster, "Ready", "True")?;
+            let mut conditions = cluster.status.iter().flat_map(|s| &s.conditions);
+            if let Some(rolling) = conditions.find(|c| c.reason == "Rolling") {
+                bail!("{}: {}", rolling.type_, rolling.message);
+            }
             Ok(cluster)
         })
         .await

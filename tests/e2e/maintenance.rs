@@ -69,9 +69,13 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
         {
             ensure!(now.get(name) == Some(life), "{name} was restarted unasked");
         }
-        let told = condition(&space.get("e").await?, "UpdatePending", "True")?;
         let annotation = format!("rocketcluster.io/update-to={next}");
-        ensure!(told.contains(&annotation), "{told}");
+        wait_until("the pending update to be told", async || {
+            let told = condition(&space.get("e").await?, "UpdatePending", "True")?;
+            ensure!(told.contains(&annotation), "{told}");
+            Ok(())
+        })
+        .await?;
         let before = pods(&space).await?;
         space
             .kubectl(&["annotate", "rocket", "e", &annotation])

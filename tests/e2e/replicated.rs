@@ -598,7 +598,11 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     let mut now = pod_incarnations(&space.pods("demo", "broker").await?);
     now.retain(|pod, _| first.contains_key(pod)); // others may be on their way out
     ensure!(now == first, "restarted: {first:?} became {now:?}");
-    check_leader_status(&space).await?;
+    // It reads the status several times, and the status may change in between.
+    wait_until("the leader in the status", async || {
+        check_leader_status(&space).await
+    })
+    .await?;
 
     keeps_its_majority_when_drained(&space).await?;
     rows.push(("a member's pod evicted and kept away", flow.phase().await?));
@@ -696,13 +700,21 @@ async fn evict(space: &TestNamespace, pod: &str) -> Result<()> {
 /// One member is evicted and cannot come back. Then the PodDisruptionBudget refuses the next
 /// eviction, and the operator reports the numbers.
 async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
-    let group = space.get::<RocketCluster>("demo").await?;
+    // The budget would also count the pods of former members.
+    wait_until("the pods of former members to go", async || {
+        let pods = space.pods("demo", "broker").await?;
+        ensure!(pods.len() == 3, "{:?}", pods.keys());
+        Ok(())
+    })
+    .await?;
+    let group = wait_for_full_group(space, 3).await?;
     let mut followers = with_role(&group, BrokerStatusRole::Slave).into_iter();
     let (Some(first), Some(second)) = (followers.next(), followers.next()) else {
         bail!("two should follow: {:?}", roles(&group));
     };
     block_pod_creation(space).await?;
-    evict(space, &first).await?;
+    // Kubernetes refuses evictions until it has updated the budget's status.
+    wait_until("the first eviction", async || evict(space, &first).await).await?;
     wait_deleted(space, &first, None).await?;
     match evict(space, &second).await {
         Ok(()) => bail!("{second} was evicted while {first} was away"),

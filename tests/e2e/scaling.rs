@@ -1,7 +1,5 @@
 //! Broker groups are added and removed while messages flow.
 
-use std::time::Duration;
-
 use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -11,7 +9,7 @@ use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{TestNamespace, condition, pod_incarnations, wait_until};
+use crate::kubernetes::{REQUEST_TIMEOUT, TestNamespace, condition, pod_incarnations, wait_until};
 use crate::maintenance::writable;
 use crate::scenarios::{NAMESRV, RATE, cluster};
 
@@ -37,7 +35,7 @@ async fn create(
     let ip = pods[pod].status.as_ref().and_then(|s| s.pod_ip.clone());
     let broker = format!("{}:10911", ip.context("no address")?);
     let client = RemotingClient::new(ClientConfig::default());
-    let admin = AdminClient::new(client, "").with_timeout(Duration::from_secs(5));
+    let admin = AdminClient::new(client, "").with_timeout(REQUEST_TIMEOUT);
     let topic = TopicConfig {
         topic_name: topic.to_owned(),
         ..TopicConfig::default()

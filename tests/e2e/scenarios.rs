@@ -170,12 +170,16 @@ async fn manifests_are_strictly_valid(space: TestNamespace) -> Result<()> {
 
 async fn chart_installs_the_operator(space: TestNamespace) -> Result<()> {
     let api = Api::<Deployment>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
-    let list = api
-        .list(&ListParams::default().labels("app.kubernetes.io/name=rocketcluster-operator"))
-        .await?;
-    let deployment = list.items.first().context("no Deployment")?;
-    let ready = deployment.status.as_ref().and_then(|s| s.ready_replicas);
-    ensure!(ready == Some(1), "{ready:?} replicas are ready");
+    wait_until("the operator to be ready", async || {
+        let list = api
+            .list(&ListParams::default().labels("app.kubernetes.io/name=rocketcluster-operator"))
+            .await?;
+        let deployment = list.items.first().context("no Deployment")?;
+        let ready = deployment.status.as_ref().and_then(|s| s.ready_replicas);
+        ensure!(ready == Some(1), "{ready:?} replicas are ready");
+        Ok(())
+    })
+    .await?;
     // A user would begin with these commands. (`api-resources` also makes kubectl forget its cache
     // from before the definition was installed.)
     let known = space
@@ -343,17 +347,21 @@ async fn single_master_serves_stock_clients(space: TestNamespace) -> Result<()> 
     space
         .kubectl(&["wait", "--for=condition=Ready", "rocketcluster/demo", &wait])
         .await?;
-    let table = space.kubectl(&["get", "rocket"]).await?;
-    let row: Vec<&str> = table
-        .lines()
-        .nth(1)
-        .unwrap_or_default()
-        .split_whitespace()
-        .collect();
-    ensure!(
-        row.len() == 5 && row[..4] == ["demo", "single-master", "1/1", "1/1"],
-        "{table}"
-    );
+    wait_until("the row of the cluster", async || {
+        let table = space.kubectl(&["get", "rocket"]).await?;
+        let row: Vec<&str> = table
+            .lines()
+            .nth(1)
+            .unwrap_or_default()
+            .split_whitespace()
+            .collect();
+        ensure!(
+            row.len() == 5 && row[..4] == ["demo", "single-master", "1/1", "1/1"],
+            "{table}"
+        );
+        Ok(())
+    })
+    .await?;
 
     for version in JAVA {
         clients
@@ -682,13 +690,17 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: TestNamespace) -> Res
         )
         .await?;
     replace_all(&space, "broker", &brokers).await?;
-    let cluster = space.wait_ready("demo").await?;
-    let new_hashes = hashes(&cluster);
-    ensure!(
-        new_hashes.iter().all(Option::is_some)
-            && new_hashes.iter().zip(&old_hashes).all(|(n, o)| n != o),
-        "{old_hashes:?} became {new_hashes:?}"
-    );
+    space.wait_ready("demo").await?;
+    wait_until("the new settings in the status", async || {
+        let new_hashes = hashes(&space.get("demo").await?);
+        ensure!(
+            new_hashes.iter().all(Option::is_some)
+                && new_hashes.iter().zip(&old_hashes).all(|(n, o)| n != o),
+            "{old_hashes:?} became {new_hashes:?}"
+        );
+        Ok(())
+    })
+    .await?;
     ensure!(
         pod_incarnations(&space.pods("demo", "namesrv").await?) == name_servers,
         "name servers were touched"
@@ -776,11 +788,10 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
         space.pods("broken", "broker").await?.is_empty(),
         "the broken one has pods"
     );
-    condition(
-        &space.get::<RocketCluster>("stuck").await?,
-        "Ready",
-        "False",
-    )?;
+    wait_until("the stuck one to be told", async || {
+        condition(&space.get("stuck").await?, "Ready", "False")
+    })
+    .await?;
     // After the correction the cluster starts by itself.
     space
         .patch(
@@ -1006,16 +1017,17 @@ async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
         let cluster = space.get::<RocketCluster>("demo").await?;
         let degraded = condition(&cluster, "Degraded", "True")?;
         ensure!(degraded.contains(&victim), "{degraded}");
-        condition(&cluster, "Ready", "False")
+        let message = condition(&cluster, "Ready", "False")?;
+        ensure!(
+            message.contains("broker"),
+            "it should tell which broker is away: {message}"
+        );
+        Ok(())
     })
     .await;
     // The node is started again even after a failure, because other scenarios need it.
     world.script("node-up.sh", &[&number]).await?;
-    let message = said?;
-    ensure!(
-        message.contains("broker"),
-        "it should tell which broker is away: {message}"
-    );
+    said?;
     wait_for_node(world, &victim).await?;
     space.wait_ready("demo").await?;
     let report = flow.end().await?;

@@ -43,8 +43,13 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -
     // A user that is created again has another password.
     space.kubectl(&["delete", "rocketuser", "shop"]).await?;
     space.apply(&user).await?;
-    let renewed = client_options(&space).await?;
-    ensure!(renewed != options, "the user has its old password");
+    // Kubernetes deletes the old Secret some time after its owner.
+    let renewed = wait_until("a new password", async || {
+        let renewed = client_options(&space).await?;
+        ensure!(renewed != options, "the user has its old password");
+        Ok(renewed)
+    })
+    .await?;
     signed.expect_rejected(NAMESRV, "orders").await?;
 
     change_tls_secret(&space).await?;

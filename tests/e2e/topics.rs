@@ -1,7 +1,6 @@
 //! Scenarios of topics and consumer groups as objects.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
@@ -14,7 +13,7 @@ use remoting::{ClientConfig, RemotingClient};
 use serde_json::{Value, json};
 
 use crate::clients::JAVA;
-use crate::kubernetes::{OPERATOR_NAMESPACE, TestNamespace, is_ready, wait_until};
+use crate::kubernetes::{OPERATOR_NAMESPACE, REQUEST_TIMEOUT, TestNamespace, is_ready, wait_until};
 use crate::scenarios::{NAMESRV, cluster};
 
 pub(crate) fn object(kind: &str, name: &str, spec: Value) -> Value {
@@ -52,7 +51,7 @@ async fn topic_is_ready(space: &TestNamespace, name: &str) -> Result<()> {
 
 pub(crate) fn admin() -> AdminClient {
     let client = RemotingClient::new(ClientConfig::default());
-    AdminClient::new(client, "").with_timeout(Duration::from_secs(5))
+    AdminClient::new(client, "").with_timeout(REQUEST_TIMEOUT)
 }
 
 /// The address of each ready broker pod.
@@ -113,11 +112,15 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
         check_ready(group.metadata.generation, group.status)
     })
     .await?;
-    for address in brokers(&space).await?.values() {
-        let group = admin().subscription_group(address, "billing").await?;
-        let retries = group.context("no group")?.retry_max_times;
-        ensure!(retries == 3, "{retries} retries");
-    }
+    wait_until("the group on every broker", async || {
+        for address in brokers(&space).await?.values() {
+            let group = admin().subscription_group(address, "billing").await?;
+            let retries = group.context("no group")?.retry_max_times;
+            ensure!(retries == 3, "{retries} retries");
+        }
+        Ok(())
+    })
+    .await?;
     let clients = space.clients(None).await?;
     clients.exchange_java(JAVA[1], NAMESRV, "orders").await?;
 

@@ -1,4 +1,4 @@
-// Sends messages with the 5.x client for Go and receives them again. It has the client's default settings, so it uses TLS.
+// Sends messages with the 5.x client for Go and receives them again. It has the client's default settings but for a timeout, so it uses TLS.
 // Arguments: ENDPOINT TOPIC COUNT. The last line of its output has the numbers.
 package main
 
@@ -16,6 +16,9 @@ import (
 // Without a new message for so long, the others are missing.
 const patience = 3 * time.Minute
 
+// request is the limit of one request. The default of 3 s is too short for a busy machine.
+const request = 30 * time.Second
+
 func exchange(endpoint, topic string, count int) error {
 	config := &rmq.Config{Endpoint: endpoint, ConsumerGroup: "G_" + topic, Credentials: &credentials.SessionCredentials{}}
 	all := map[string]*rmq.FilterExpression{topic: rmq.SUB_ALL}
@@ -23,6 +26,7 @@ func exchange(endpoint, topic string, count int) error {
 	if err != nil {
 		return err
 	}
+	consumer.SetRequestTimeout(request)
 	if err := consumer.Start(); err != nil {
 		return err
 	}
@@ -31,6 +35,7 @@ func exchange(endpoint, topic string, count int) error {
 	if err != nil {
 		return err
 	}
+	producer.SetRequestTimeout(request)
 	if err := producer.Start(); err != nil {
 		return err
 	}
