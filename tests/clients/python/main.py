@@ -10,14 +10,17 @@ import os
 import queue
 import subprocess
 import sys
+import time
 import traceback
 
 from rocketmq.client import Message, Producer, PullConsumer, PushConsumer, RecvMessage, SendStatus
-from rocketmq.exceptions import ffi_check
+from rocketmq.exceptions import RocketMQException, ffi_check
 from rocketmq.ffi import _CConsumeStatus, dll
 
 # A wait for a message fails when no message at all has arrived for this long.
 PATIENCE_S = 90
+# The queues of a topic that a send creates: four on each of the two brokers.
+QUEUES = 8
 
 
 class Cluster:
@@ -32,7 +35,24 @@ class Cluster:
         producer = Producer("P_%s_%s" % (name, self.suffix), timeout=30_000)
         producer.set_namesrv_addr(self.namesrv)
         producer.start()
+        self.connect(producer)
         return producer
+
+    def connect(self, producer):
+        """Opens the connections to all brokers, with messages that no scenario reads.
+
+        While the thread of the first heartbeat opens a connection, the library fails sends to any broker at once.
+        """
+        end = time.monotonic() + PATIENCE_S
+        for number in range(QUEUES):
+            while True:
+                try:
+                    producer.send_orderly(message(self.topic("connect"), "connect"), number, retry_times=0)
+                    break
+                except RocketMQException:
+                    if time.monotonic() > end:
+                        raise
+                    time.sleep(0.02)
 
     def consumer(self, name, topic, expression="*", orderly=False, decide=lambda message: True):
         return Consumer(self, name, topic, expression, orderly, decide)
