@@ -1,4 +1,4 @@
-// What users of the 5.x client for Go do, with its default settings: so it uses TLS. Arguments: the brokers, each as HOST:PORT:GRPCPORT.
+// What users of the 5.x client for Go do, with its default settings but for a timeout: so it uses TLS. Arguments: the brokers, each as HOST:PORT:GRPCPORT.
 package main
 
 import (
@@ -18,6 +18,9 @@ import (
 )
 
 const patience = 3 * time.Minute
+
+// request is the limit of one request. The default of 3 s is too short for a busy machine.
+const request = 30 * time.Second
 
 var run = fmt.Sprint(time.Now().UnixMilli() % 100_000_000)
 
@@ -62,6 +65,7 @@ func send(topic string, count int) error {
 	if err != nil {
 		return err
 	}
+	producer.SetRequestTimeout(request)
 	if err := producer.Start(); err != nil {
 		return err
 	}
@@ -86,6 +90,7 @@ func simple() error {
 	if err != nil {
 		return err
 	}
+	consumer.SetRequestTimeout(request)
 	if err := consumer.Start(); err != nil {
 		return err
 	}
@@ -140,6 +145,7 @@ func push() error {
 	if err != nil {
 		return err
 	}
+	consumer.SetRequestTimeout(request)
 	if err := consumer.Start(); err != nil {
 		return err
 	}

@@ -13,7 +13,8 @@ const PATIENCE_MS = 180000;
 const run = (Date.now() % 1e8).toString(36);
 const brokers = process.argv.slice(2).map(broker => broker.split(':'));
 const silent = { debug() {}, info() {}, warn() {}, error() {} };
-const settings = { endpoints: `${brokers[0][0]}:${brokers[0][2]}`, namespace: '', logger: silent };
+// The default timeout of 3 s is too short for a busy machine.
+const settings = { endpoints: `${brokers[0][0]}:${brokers[0][2]}`, namespace: '', logger: silent, requestTimeout: 30000 };
 
 // Sends a request to a broker with the remoting protocol, as mqadmin does.
 function ask([host, port], code, extFields, body = '') {
@@ -134,8 +135,9 @@ const scenarios = {
   },
   async delayed() {
     const topic = await create('delayed', 'DELAY');
-    const due = new Date(Date.now() + 6000);
+    let due;
     await producing(topic, async producer => {
+      due = new Date(Date.now() + 6000); // after the start, because a message can be recalled only before it is due
       const { recallHandle } = await producer.send({ topic, body: Buffer.from('recalled'), deliveryTimestamp: due });
       await producer.recallMessage(topic, recallHandle);
       await producer.send({ topic, body: Buffer.from('delivered'), deliveryTimestamp: due });

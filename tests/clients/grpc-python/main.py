@@ -14,7 +14,7 @@ from rocketmq import (ClientConfiguration, ConsumeResult, Credentials, FilterExp
 PATIENCE = 180
 RUN = format(int(time.time() * 1000) % 10**8, "x")
 BROKERS = [broker.split(":") for broker in sys.argv[1:]]
-CONFIGURATION = ClientConfiguration(f"{BROKERS[0][0]}:{BROKERS[0][2]}", Credentials())
+CONFIGURATION = ClientConfiguration(f"{BROKERS[0][0]}:{BROKERS[0][2]}", Credentials(), request_timeout=30)  # the default of 3 s is too short for a busy machine
 
 
 def ask(code, fields, body=b""):

@@ -14,7 +14,8 @@ const PATIENCE_MS = 90000;
 const namesrv = process.argv[2];
 const silent = { debug() {}, info() {}, warn() {}, error() {} };
 // Each scenario adds an `instanceName`, so that it has a client of its own, like an application.
-const settings = { nameSrv: namesrv, accessKeyId: 'none', accessKeySecret: 'none', httpclient: {}, logger: silent };
+// The default timeout of 3 s is too short for a busy machine.
+const settings = { nameSrv: namesrv, accessKeyId: 'none', accessKeySecret: 'none', httpclient: {}, logger: silent, sendMsgTimeout: 30000 };
 
 // Sends a request as this client does, with numbers in the header as JSON numbers.
 function ask(address, code, extFields) {

@@ -64,6 +64,8 @@ fn options() -> ClientOption {
     let mut options = ClientOption::default();
     options.set_access_url(format!("{}:{}", parts[0], parts[parts.len() - 1]));
     options.set_enable_tls(false);
+    // The default of 3 s is too short for a busy machine.
+    options.set_timeout(Duration::from_secs(30));
     // A receive asks one queue, which may be empty for ever.
     options.set_long_polling_timeout(Duration::from_secs(2));
     options
@@ -91,7 +93,13 @@ async fn receive(topic: &str, tags: &str, count: usize) -> Outcome<Vec<MessageVi
         if last.elapsed() > PATIENCE {
             return Err(format!("{} of {count} messages came", found.len()).into());
         }
-        for message in consumer.receive(topic, &filter).await? {
+        let messages = match consumer.receive(topic, &filter).await {
+            // This client's deadline is the time of the long poll itself. The broker ends an empty
+            // poll half a second earlier, which is not always enough on a busy machine.
+            Err(error) if error.to_string().contains("Timeout expired") => continue,
+            result => result?,
+        };
+        for message in messages {
             consumer.ack(&message).await?;
             found.push(message);
             last = Instant::now();

@@ -108,7 +108,8 @@ final class Failover {
             missing.removeAll(got);
             throw new Rig.Failed(e.getMessage() + ", " + missing.size() + " are missing: " + missing.stream().limit(5).toList());
         }
-        check(again.containsAll(returned), "what was sent back did not come with its count of tries");
+        // The new master may deliver the original again before the copy that was sent back is due.
+        until("what was sent back, with its count of tries", () -> again.containsAll(returned));
         return acknowledged.size() + " acknowledged, all consumed, " + again.size() + " of them sent back first; longest time without a send: "
             + TimeUnit.NANOSECONDS.toMillis(outage) + " ms";
     }

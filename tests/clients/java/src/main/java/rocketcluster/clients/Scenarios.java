@@ -906,12 +906,12 @@ final class Scenarios {
         });
         rig.start(consumer);
         DefaultMQProducer producer = rig.producer();
-        long now = System.currentTimeMillis();
         Map<String, Long> due = new HashMap<>();
         SendResult unwanted = null;
         for (String name : List.of("setDelayTimeSec", "setDelayTimeMs", "setDeliverTimeMs", "unwanted", "last")) {
             String method = name.startsWith("set") ? name : "setDeliverTimeMs";
-            long at = now + (name.equals("last") ? 12_000 : 6_000);
+            // Counted from each send, because a message can be taken back only before it is due.
+            long at = System.currentTimeMillis() + (name.equals("last") ? 12_000 : 6_000);
             long value = switch (method) {
                 case "setDelayTimeSec" -> 6;
                 case "setDelayTimeMs" -> 6_000;
