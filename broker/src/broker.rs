@@ -28,7 +28,7 @@ use broker_core::node::stats::BrokerStatsManager;
 use broker_core::node::store_config::store_config;
 use broker_core::node::{BrokerLifecyclePhase, BrokerNode, BrokerNodeParts};
 use broker_core::state::BrokerMetadata;
-use broker_core::state_log::{StateLog, StateRecordError};
+use broker_core::state_log::{LoggedMetadata, StateLog, StateRecordError, UserCipher};
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
 use parking_lot::Mutex;
@@ -641,9 +641,10 @@ fn build(
     let file = |name: &str| -> PathBuf { settings.root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
     let (registrar, pending) = NamesrvRegistrar::new();
+    let committer = Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver)));
     let agreement: Arc<dyn MetadataCommitter> = match &tables {
         Some(tables) => Arc::clone(tables) as _,
-        None => Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver))),
+        None => Arc::clone(&committer) as _,
     };
     let topics = Arc::new(TopicConfigManager::load(
         file("topics.json"),
@@ -728,7 +729,7 @@ fn build(
     let acks = PendingSendAckTable::new(writer, Arc::clone(&node.metrics));
     let metadata = BrokerMetadata {
         topics,
-        groups,
+        groups: Arc::new(groups),
         offsets,
         request_modes,
         users: Arc::new(users),
@@ -744,12 +745,15 @@ fn build(
         Arc::new(schedule),
         Arc::new(timers),
     );
-    load_state_log(&state)?;
+    load_state_log(&state, committer)?;
     Ok((Arc::new(state), pending))
 }
 
 /// Replaces the state from the files by that of the log, if it has one.
-fn load_state_log(state: &BrokerState) -> Result<(), StateRecordError> {
+fn load_state_log(
+    state: &BrokerState,
+    committer: Arc<LocalMetadataCommitter>,
+) -> Result<(), StateRecordError> {
     let (schedule, timers) = (
         Arc::downgrade(&state.schedule),
         Arc::downgrade(&state.timers),
@@ -762,12 +766,33 @@ fn load_state_log(state: &BrokerState) -> Result<(), StateRecordError> {
             timers.apply_peer_progress(PeerTimerProgress::logged(progress));
         }
     }));
-    match state.state_log.catch_up() {
-        Err(error @ StateRecordError::NewerVersion(_)) => return Err(error),
-        Err(error) => tracing::error!(%error, "offsets and progress are read from their files"),
-        Ok(()) => {}
+    let (log, tables) = (&state.state_log, &state.metadata);
+    let catch_up = || match log.catch_up() {
+        Err(error @ StateRecordError::NewerVersion(_)) => Err(error),
+        Err(error) => {
+            tracing::error!(%error, "topics, groups and offsets are read from their files");
+            Ok(())
+        }
+        Ok(()) => Ok(()),
+    };
+    if !tables.agreement.is_shared() {
+        let settings = &state.node.settings;
+        let is_foreign = |name| config_file::is_foreign(&settings.root.join("config").join(name));
+        if is_foreign("topics.json") || is_foreign("subscriptionGroup.json") {
+            // These tables are newer than the log. The other files may be older than it.
+            catch_up()?;
+            log.detach(log.end_offset(), || {});
+        }
+        log.include_metadata(LoggedMetadata {
+            topics: Arc::clone(&tables.topics),
+            groups: Arc::clone(&tables.groups),
+            users: Arc::clone(&tables.users),
+            committer,
+            user_cipher: settings.credentials.as_deref().and_then(UserCipher::new),
+        });
     }
-    if !state.state_log.is_attached() {
+    catch_up()?;
+    if !log.is_attached() {
         // From now on the file says which snapshots are newer than it.
         state.metadata.offsets.persist(&state.metadata.saver);
     }

@@ -15,10 +15,12 @@ use std::{fs, io};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use protocol::json;
 use remoting::LogThrottle;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// Pause after a failed write. A new request for the same file ends it.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How a text of [`with_checksum`] begins.
+const CHECKSUM_PREFIX: &str = "{\"checksum\":";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigFileError {
@@ -81,6 +83,27 @@ fn read_one<T: DeserializeOwned>(
     Ok(Some(
         json::from_slice(&text).map_err(|error| error.to_string()),
     ))
+}
+
+/// Adds a checksum of the text as the first field of its object. Apache's broker ignores the field,
+/// and drops it when it writes the file.
+pub fn with_checksum(object: &str) -> String {
+    let fields = object.strip_prefix('{').unwrap_or(object);
+    let checksum = crc32fast::hash(fields.as_bytes());
+    format!("{CHECKSUM_PREFIX}{checksum},{fields}")
+}
+
+/// Whether another program or a person has written this file: it is valid JSON, but not as
+/// [`with_checksum`] made it.
+pub fn is_foreign(path: &Path) -> bool {
+    let Ok(text) = fs::read_to_string(path) else {
+        return false;
+    };
+    let is_own = text
+        .strip_prefix(CHECKSUM_PREFIX)
+        .and_then(|rest| rest.split_once(','))
+        .is_some_and(|(sum, fields)| sum.parse() == Ok(crc32fast::hash(fields.as_bytes())));
+    !is_own && json::from_slice::<IgnoredAny>(text.as_bytes()).is_ok()
 }
 
 /// Replaces the content of `path` durably, and keeps the old content as `.bak`.

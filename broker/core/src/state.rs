@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
 use store::{CommitLogWatermarks, MessageStore, PutError};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
@@ -116,7 +116,7 @@ pub struct BrokerMetadata {
     /// Topics.
     pub topics: Arc<TopicConfigManager>,
     /// Consumer groups' settings.
-    pub groups: SubscriptionGroupManager,
+    pub groups: Arc<SubscriptionGroupManager>,
     /// Consumer offsets.
     pub offsets: Arc<ConsumerOffsetManager>,
     /// Which groups consume with pops.
@@ -281,14 +281,21 @@ impl BrokerState {
     }
 
     /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
-    /// is short.
+    /// is short. Returns where the changes end in the state log, without waiting for a slave.
     pub async fn wait_for_metadata(
         &self,
         since: MetadataCommitEra,
-    ) -> Result<(), MetadataCommitUnknown> {
+    ) -> Result<u64, MetadataCommitUnknown> {
+        let mut end = 0;
+        if !self.metadata.agreement.is_shared() {
+            // What the log refuses is appended later.
+            let log = Arc::clone(&self.state_log);
+            let logged = tokio::task::spawn_blocking(move || log.flush_metadata()).await;
+            end = logged.ok().and_then(Result::ok).unwrap_or(0);
+        }
         let agreed = self.metadata.agreement.wait_committed(since).await;
         self.node.registrar.wait_up_to_date().await;
-        agreed
+        agreed.map(|()| end)
     }
 
     /// Deletes the other data of a topic that was removed from the table: leases, offsets,
@@ -327,8 +334,32 @@ impl BrokerState {
         if is_master {
             self.state_log.flush().map_err(DurabilityError::from)?;
             self.wait_durable(self.store.appended(), era)?;
+            self.wait_metadata_durable(era)?;
         }
         Ok(result)
+    }
+
+    /// The same wait for changes of topics, groups and users, outside of a dledger group. `era` is
+    /// [`PendingSendAckTable::epoch`] from before them.
+    pub async fn confirm_metadata(self: &Arc<Self>, era: u64) -> Result<(), DurabilityError> {
+        if self.metadata.agreement.is_shared() {
+            return Ok(());
+        }
+        let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        // If the pool refuses, the sender is dropped.
+        let _ = self.pools.blocking.run(move || {
+            let _ = sender.send(state.wait_metadata_durable(era));
+        });
+        receiver.await.unwrap_or(Err(DurabilityError::Unconfirmed))
+    }
+
+    /// These records are also synced with `ASYNC_FLUSH`, as Apache's broker syncs its files.
+    fn wait_metadata_durable(&self, era: u64) -> Result<(), DurabilityError> {
+        let end = self.state_log.flush_metadata()?;
+        if !self.store.wait_flushed(end, INNER_PUT_TIMEOUT) {
+            return Err(DurabilityError::Unconfirmed);
+        }
+        self.wait_durable(end, era).map(drop)
     }
 
     /// How durable a record that ends here must be before its response, and the response code.

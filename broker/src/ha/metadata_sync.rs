@@ -1,13 +1,10 @@
 //! A slave's copies of its master's metadata, and its knowledge whether the master answers.
 //!
-//! As upstream's `SlaveSynchronize`, a slave asks its master in intervals for topics (21) and
-//! groups (201), and a master of ours also for users. It asks for topics at once when the log
-//! contains a message of an unknown topic. In a dledger group these are entries of the log
-//! ([`broker_core::metadata::committer`]).
-//!
-//! Consumer offsets (43), delay offsets (45), timers (60) and request modes (402) are asked for
-//! only if the master does not log them ([`broker_core::state_log`]): one of Apache's, or an older
-//! one.
+//! A master of ours logs its state ([`broker_core::state_log`]), and the slave asks it only for its
+//! users. Other masters are polled, as by upstream's `SlaveSynchronize`: for topics (21), groups
+//! (201), consumer offsets (43), delay offsets (45), timers (60) and request modes (402). They are
+//! asked for topics at once when the log contains a message of an unknown topic. In a dledger group
+//! topics, groups and users are Raft entries ([`broker_core::metadata::committer`]).
 //!
 //! This has a thread of its own, separate from replication. All requests use one connection to the
 //! master's main port; when it closes, the slave knows at once that its master is gone.
@@ -26,7 +23,7 @@ use broker_core::metadata::users::UserTable;
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{
     ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
-    MessageRequestModeSerializeWrapper,
+    MessageRequestModeSerializeWrapper, SubscriptionGroupWrapper, TopicConfigSerializeWrapper,
 };
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::{LogThrottle, RemotingClient};
@@ -41,6 +38,10 @@ use crate::messaging::transaction_check::GROUP as TRANSACTION_GROUP;
 /// this one, because all offsets together may not fit into one frame. The response says where to
 /// continue.
 pub(crate) const OFFSETS_AFTER: &str = "offsetsAfter";
+
+/// A field of request 15 and of the response to 43 that upstream does not know: the
+/// [`broker_core::state_log::StateLog::read_position`] of a slave that hands offsets back.
+pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
 
 /// A field of the response to request 45 that upstream does not know: all messages that count as
 /// delivered lie below this position of the log.
@@ -242,8 +243,15 @@ impl SlaveSynchronizer {
     async fn unknown_topics(&mut self, master: &str) -> Result<(), String> {
         // Topics that become unknown while the response is on its way need another request.
         let unknown = std::mem::take(&mut *self.broker.copies.unknown.lock());
+        let log = Arc::clone(&self.broker.state_log);
+        log.tick();
+        if log.is_attached() {
+            return Ok(());
+        }
+        let state_log_end = log.end_offset();
         self.may_copy(master).await?;
-        self.topics(master).await?;
+        let topics = self.fetch_topics(master).await?;
+        log.detach(state_log_end, || self.copy_tables(topics, None));
         let table = self.broker.metadata.topics.table();
         let (known, absent): (Vec<_>, Vec<_>) =
             unknown.into_iter().partition(|t| table.get(t).is_some());
@@ -284,8 +292,6 @@ impl SlaveSynchronizer {
         let info = self.may_copy(master).await?;
         if tables && !self.broker.metadata.agreement.is_shared() {
             self.absent.clear();
-            self.topics(master).await?;
-            self.groups(master).await?;
             self.users(master).await?;
         }
         let follows_log = match info.filter(HaPeerInfo::logs_state) {
@@ -305,31 +311,42 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    async fn topics(&self, master: &str) -> Result<(), String> {
+    /// The master's topics, if their version differs from that of this slave.
+    async fn fetch_topics(
+        &self,
+        master: &str,
+    ) -> Result<Option<TopicConfigSerializeWrapper>, String> {
         let known = *self.broker.metadata.topics.table().version();
         let admin = admin(&self.client);
         let table = admin.changed_topic_configs(master, Some(known)).await;
-        let Some(table) = table.map_err(|e| e.to_string())? else {
-            return Ok(());
-        };
-        let (version, topics) = (table.data_version, table.topic_config_table);
+        let table = table.map_err(|e| e.to_string())?;
         // A slave with an incomplete copy must not look as if it could replace its master.
-        topics.values().try_for_each(check_attributes)?;
-        self.broker
-            .metadata
-            .topics
-            .sync_from_master(version, topics);
-        Ok(())
+        let mut topics = table.iter().flat_map(|t| t.topic_config_table.values());
+        topics.try_for_each(check_attributes)?;
+        Ok(table)
     }
 
-    async fn groups(&self, master: &str) -> Result<(), String> {
+    /// The same for its groups.
+    async fn fetch_groups(&self, master: &str) -> Result<Option<SubscriptionGroupWrapper>, String> {
         let known = self.broker.metadata.groups.data_version();
         let admin = admin(&self.client);
         let groups = admin.changed_subscription_groups(master, Some(known)).await;
-        if let Some(groups) = groups.map_err(|e| e.to_string())? {
-            self.broker.metadata.groups.sync_from_master(groups);
+        groups.map_err(|e| e.to_string())
+    }
+
+    fn copy_tables(
+        &self,
+        topics: Option<TopicConfigSerializeWrapper>,
+        groups: Option<SubscriptionGroupWrapper>,
+    ) {
+        let metadata = &self.broker.metadata;
+        if let Some(table) = topics {
+            let (version, topics) = (table.data_version, table.topic_config_table);
+            metadata.topics.sync_from_master(version, topics);
         }
-        Ok(())
+        if let Some(groups) = groups {
+            metadata.groups.sync_from_master(groups);
+        }
     }
 
     async fn users(&mut self, master: &str) -> Result<(), String> {
@@ -359,7 +376,8 @@ impl SlaveSynchronizer {
         // A master that is still starting has not logged what it took from this slave.
         let is_starting = info.broker_id != 0;
         let offsets = &broker.metadata.offsets;
-        if is_starting || broker.state_log.is_attached() && !offsets.has_commits_for_master() {
+        offsets.retain_own_commits(|_, _, _| true);
+        if is_starting || broker.state_log.is_attached() && !offsets.may_have_own_commits() {
             return Ok(true);
         }
         // An older part of the log may lack what the master took from this slave, or a reset that
@@ -378,7 +396,7 @@ impl SlaveSynchronizer {
         Ok(true)
     }
 
-    /// Copies offsets, progress and request modes from a master that does not log them.
+    /// Copies the state from a master that does not log it. `tables`: also what rarely changes.
     async fn poll_state(
         &mut self,
         master: &str,
@@ -386,7 +404,12 @@ impl SlaveSynchronizer {
         tables: bool,
     ) -> Result<(), String> {
         let broker = Arc::clone(&self.broker);
-        let offsets = offsets_of(&self.client, master).await?;
+        let (mut topics, mut groups) = (None, None);
+        if tables && !broker.metadata.agreement.is_shared() {
+            topics = self.fetch_topics(master).await?;
+            groups = self.fetch_groups(master).await?;
+        }
+        let offsets = offsets_of(&self.client, master).await?.table;
         let delays = delays_of(&self.client, master).await?;
         let timers = fetch_timer_progress(&broker, &self.client, master, true).await;
         let modes = if tables {
@@ -395,6 +418,7 @@ impl SlaveSynchronizer {
             None
         };
         broker.state_log.detach(state_log_end, || {
+            self.copy_tables(topics, groups);
             let metadata = &broker.metadata;
             metadata
                 .offsets
@@ -443,6 +467,7 @@ async fn push_commits_to_master(
     master: &str,
     seen: &mut OffsetTable,
 ) -> Result<(), String> {
+    let position = broker.state_log.read_position().to_string();
     for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
         let SlaveOffsetCommit {
             group,
@@ -461,7 +486,8 @@ async fn push_commits_to_master(
             .with_ext("consumerGroup", &group)
             .with_ext("topic", &topic)
             .with_ext("queueId", queue_id.to_string())
-            .with_ext("commitOffset", offset.to_string());
+            .with_ext("commitOffset", offset.to_string())
+            .with_ext(STATE_LOG_POSITION, &position);
         let response = client.invoke(master, request, CALL_TIMEOUT).await;
         let response = response.map_err(|e| e.to_string())?;
         if response.code == response_code::SUCCESS {
@@ -491,7 +517,7 @@ async fn push_commits_to_master(
 /// The progress of a slave: how far consumers have read, and which waiting messages are delivered.
 struct SlaveDeliveryProgress {
     slave: String,
-    offsets: Result<ConsumerOffsetSerializeWrapper, String>,
+    offsets: Result<PeerConsumerOffsets, String>,
     delays: Result<Option<(u64, DelayOffsetSerializeWrapper)>, String>,
     timers: Option<PeerTimerProgress>,
 }
@@ -571,18 +597,28 @@ pub(crate) async fn recover_offsets(
         }
     }
     if !tables.is_empty() {
-        merge_offsets(broker, &tables);
+        merge_offsets(broker, tables);
         broker.metadata.offsets.persist(&broker.metadata.saver);
     }
 }
 
 /// Takes the consumer offsets of slaves. If one of them has moved the offset of the half messages,
-/// it has sent the open ones to another master.
-fn merge_offsets(broker: &BrokerState, tables: &[ConsumerOffsetSerializeWrapper]) {
+/// it has sent the open ones to another master. A slave that has missed a deletion or a reset sends
+/// its consumers' offsets when it has caught up.
+fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
+    let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
+    let usable = |mut slave: PeerConsumerOffsets| {
+        let position = slave.state_log_position;
+        if position.is_some_and(|position| broker.state_log.is_stale(position)) {
+            slave.table.offset_table.retain(|key, _| *key == half_key);
+        }
+        slave.table
+    };
+    let tables: Vec<_> = slaves.into_iter().map(usable).collect();
     let offsets = &broker.metadata.offsets;
     let half = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
     let before = half().unwrap_or(0);
-    offsets.recover_from_slaves(tables, broker.state_log.is_attached());
+    offsets.recover_from_slaves(&tables, broker.state_log.is_attached());
     let after = half().unwrap_or(0);
     if after > before {
         broker.half_messages.record_escaped(before..after);
@@ -607,7 +643,7 @@ pub(crate) async fn merge_slave_progress(
         if let Ok(Some((_, delays))) = response.delays {
             broker.schedule.recover_from_slave(delays);
         }
-        let Ok(offsets) = response.offsets else {
+        let Ok(offsets) = response.offsets.map(|offsets| offsets.table) else {
             continue;
         };
         // Only these offsets may be newer than those of this slave.
@@ -637,35 +673,32 @@ pub(super) async fn recover_metadata(
     (slave, info): (&str, &HaPeerInfo),
     whole: bool,
 ) -> Result<(), String> {
-    let topics = admin(client).topic_configs(slave).await;
-    let topics = topics.map_err(|e| e.to_string())?;
-    let groups = admin(client).subscription_groups(slave).await;
-    let groups = groups.map_err(|e| e.to_string())?;
+    let (log, metadata) = (&broker.state_log, &broker.metadata);
     let offsets = offsets_of(client, slave).await?;
     let delays = delays_of(client, slave).await?;
     let modes = fetch_request_modes(client, slave).await?;
-    let users = fetch_users(broker, client, slave, None).await?;
-    broker.metadata.topics.recover_from_slave(
-        topics.data_version,
-        topics.topic_config_table,
-        whole,
-    );
-    broker.metadata.groups.recover_from_slave(groups, whole);
-    match users {
-        UserSyncResponse::Table(users) => broker.metadata.users.recover_from_slave(users, whole),
+    match fetch_users(broker, client, slave, None).await? {
+        UserSyncResponse::Table(users) => metadata.users.replace_if_newer(users),
         UserSyncResponse::Same => {}
         UserSyncResponse::Withheld(reason) => {
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");
         }
     }
-    broker.state_log.tick();
+    log.tick();
     if whole && !info.logs_state() {
         // The state records in the slave's log are older than its tables.
-        broker
-            .state_log
-            .detach(broker.state_log.end_offset(), || {});
+        log.detach(log.end_offset(), || {});
     }
-    merge_offsets(broker, &[offsets]);
+    if !log.is_attached() {
+        let topics = admin(client).topic_configs(slave).await;
+        let topics = topics.map_err(|e| e.to_string())?;
+        let groups = admin(client).subscription_groups(slave).await;
+        let groups = groups.map_err(|e| e.to_string())?;
+        let (version, topics) = (topics.data_version, topics.topic_config_table);
+        metadata.topics.recover_from_slave(version, topics, whole);
+        metadata.groups.recover_from_slave(groups, whole);
+    }
+    merge_offsets(broker, vec![offsets]);
     if let Some((_, delays)) = delays {
         broker.schedule.recover_from_slave(delays);
     }
@@ -705,11 +738,16 @@ async fn ask(
     }
 }
 
-async fn offsets_of(
-    client: &RemotingClient,
-    address: &str,
-) -> Result<ConsumerOffsetSerializeWrapper, String> {
+/// The consumer offsets of another broker of the group.
+struct PeerConsumerOffsets {
+    table: ConsumerOffsetSerializeWrapper,
+    /// See [`STATE_LOG_POSITION`].
+    state_log_position: Option<u64>,
+}
+
+async fn offsets_of(client: &RemotingClient, address: &str) -> Result<PeerConsumerOffsets, String> {
     let mut all = ConsumerOffsetSerializeWrapper::default();
+    let mut state_log_position = None;
     let mut after = String::new();
     loop {
         let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
@@ -719,6 +757,8 @@ async fn offsets_of(
         // The version of the first part counts: later parts may contain newer rows, but never older
         // ones.
         all.data_version = all.data_version.or(part.data_version);
+        let position = response.ext(STATE_LOG_POSITION);
+        state_log_position = state_log_position.or(position.and_then(|at| at.parse().ok()));
         all.offset_table.extend(part.offset_table);
         if let Some(commits) = part.slave_commit_table {
             all.slave_commit_table
@@ -727,7 +767,12 @@ async fn offsets_of(
         }
         match response.ext(OFFSETS_AFTER) {
             Some(last) if *last > *after => after = last.to_owned(),
-            _ => return Ok(all),
+            _ => {
+                return Ok(PeerConsumerOffsets {
+                    table: all,
+                    state_log_position,
+                });
+            }
         }
     }
 }

@@ -227,11 +227,8 @@ pub(super) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, 
     }
     let made = topics.create_for_group(name, 1, perm::READ | perm::WRITE, false);
     let topic = made.map_err(|_| PutError::Busy("a topic of the broker cannot be made"))?;
-    if !broker.metadata.agreement.is_shared() {
-        // Save the topic now. Otherwise, after a crash, the broker would have messages of an
-        // unknown topic.
-        broker.metadata.saver.flush();
-    }
+    // Otherwise, after a crash, the broker would have messages of an unknown topic.
+    broker.state_log.flush_metadata()?;
     Ok(topic)
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::client::ClientChannelInfo;
 use broker_core::metadata::topic::perm;
-use broker_core::node::role::ReplicaRole;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, request_code};
@@ -59,14 +58,7 @@ fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: Clien
         return;
     };
     // A slave copies its topics from the master, and the master gets this heartbeat too.
-    let copies = match broker.node.role.role() {
-        ReplicaRole::Master => false,
-        ReplicaRole::Slave if !broker.metadata.agreement.is_shared() => {
-            broker.copies.is_master_reachable()
-        }
-        ReplicaRole::Slave | ReplicaRole::Undecided => broker.metadata.agreement.is_shared(),
-    };
-    if group.retry_queue_nums > 0 && !copies {
+    if group.retry_queue_nums > 0 && broker.node.is_master() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", data.group_name);
         let made = broker.metadata.topics.create_for_group(
             &topic,

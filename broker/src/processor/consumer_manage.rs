@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::offset::OffsetCommitOutcome;
+use broker_core::metadata::subscription::validate_group;
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
@@ -13,6 +14,7 @@ use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
+use crate::ha::metadata_sync;
 use crate::messaging::leases;
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
@@ -120,7 +122,17 @@ pub(crate) fn update_consumer_offset(
         request.number::<i32>("queueId")?,
     );
     let offset = request.number::<i64>("commitOffset")?;
-    if broker.metadata.groups.find(group).is_none() {
+    let proposed_at = request.number(metadata_sync::STATE_LOG_POSITION).ok();
+    if proposed_at.is_some_and(|position| broker.state_log.is_stale(position)) {
+        return Err(RequestError::system_error(
+            "this slave has not applied the last deletion or reset",
+        ));
+    }
+    // A slave cannot create the group, but keeps its offsets while the master is away.
+    let is_implied =
+        !broker.node.is_master() && broker.node.config().auto_create_subscription_group;
+    let groups = &broker.metadata.groups;
+    if groups.find(group).is_none() && !(is_implied && validate_group(group).is_ok()) {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("Group {group} not exist!"),

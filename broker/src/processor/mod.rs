@@ -36,7 +36,7 @@ use std::sync::Arc;
 use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
-use broker_core::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown};
+use broker_core::metadata::committer::MetadataCommitEra;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use bytes::BytesMut;
 use protocol::command::ReplyTarget;
@@ -209,9 +209,10 @@ fn dispatch(
     if let Err(refused) = route.check(broker) {
         return refused.write(request, out);
     }
-    let before = route
-        .wait_for_metadata
-        .then(|| broker.metadata.agreement.current_version());
+    let before = route.wait_for_metadata.then(|| MetadataWait {
+        since: broker.metadata.agreement.current_version(),
+        log_era: route.on_master.then(|| broker.acks.epoch()),
+    });
     match route.serve {
         RequestCodeHandler::Inline(serve) => {
             let reply = reply_to(request, serve(broker, &request.to_command()));
@@ -229,7 +230,7 @@ fn dispatch(
                     state
                         .pools
                         .blocking
-                        .wait(state.wait_for_metadata(before))
+                        .wait(state.wait_for_metadata(before.since))
                         .map_err(RequestError::from)?;
                 }
                 Ok(response)
@@ -269,6 +270,15 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
+/// What a successful response waits for.
+#[derive(Clone, Copy)]
+struct MetadataWait {
+    since: MetadataCommitEra,
+    /// For [`BrokerState::confirm_metadata`]. A heartbeat has none: it must not wait for a slave,
+    /// and the next one creates again what was lost.
+    log_era: Option<u64>,
+}
+
 /// Sends a successful response only when the changes since `before` are durable and the name
 /// servers know them. All other responses are sent at once.
 fn respond_after_metadata(
@@ -276,20 +286,29 @@ fn respond_after_metadata(
     connection: &Arc<Connection>,
     request: &RemotingRequestView<'_>,
     reply: RemotingCommand,
-    before: Option<MetadataCommitEra>,
+    before: Option<MetadataWait>,
     out: &mut BytesMut,
 ) {
     let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {
         return respond_inline(&reply, out);
     };
-    if broker.is_metadata_published(before) {
+    if before.log_era.is_none() && broker.is_metadata_published(before.since) {
         return respond_inline(&reply, out);
     }
-    let unknown = reply_to(request, Err(RequestError::from(MetadataCommitUnknown)));
+    let target = request.reply_key();
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        let settled = broker.wait_for_metadata(before).await;
-        connection.send(if settled.is_ok() { &reply } else { &unknown });
+        let confirmed = async {
+            if let Some(era) = before.log_era {
+                broker.confirm_metadata(era).await?;
+            }
+            broker.wait_for_metadata(before.since).await?;
+            Ok(())
+        };
+        match confirmed.await {
+            Ok(()) => connection.send(&reply),
+            Err(error) => connection.send(&reply_to(&target, Err(error))),
+        };
     });
 }
 

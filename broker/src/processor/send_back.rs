@@ -102,10 +102,11 @@ pub(crate) fn consumer_send_msg_back(
             unit,
         )?;
     }
-    if !target.is_registered() && !broker.metadata.agreement.is_shared() {
-        // The topic may be new. It must be on disk before a message is stored in it, or the broker
-        // would not know the topic after a crash.
-        broker.metadata.saver.flush();
+    if !target.is_registered() {
+        // The topic may be new. Its record must come before its messages, or the broker would not
+        // know it after a crash.
+        let logged = broker.state_log.flush_metadata();
+        logged.map_err(|error| RequestError::system_error(error.to_string()))?;
     }
     let queue_id = random_queue(if is_dead {
         DLQ_QUEUES

@@ -155,16 +155,17 @@ fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     level: SendAckLevel,
-    response: SendAck,
+    mut response: SendAck,
     topic: Arc<Topic>,
 ) {
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         // In a dledger group the message is behind its topic in the same log. If the topic's
-        // outcome is unknown, so is the message's, and the message's response reports it.
-        let _ = broker
-            .wait_for_metadata(broker.metadata.agreement.current_version())
-            .await;
+        // outcome is unknown, so is the message's, and the message's response reports it. In the
+        // other modes the topic's record may come second, and the response waits for both.
+        let since = broker.metadata.agreement.current_version();
+        let topic_end = broker.wait_for_metadata(since).await.unwrap_or(0);
+        response.end = response.end.max(topic_end);
         topic.set_registered();
         let reached = || broker.reached(level);
         if let Some(response) = broker.acks.wait(level, &connection, response, reached) {

@@ -25,11 +25,13 @@ pub(crate) fn get_all_consumer_offset(
     let Some(after) = request.ext(metadata_sync::OFFSETS_AFTER) else {
         return ok_text(broker.metadata.offsets.encode());
     };
+    // Read before the offsets.
+    let position = broker.state_log.read_position().to_string();
     let (text, last) = broker
         .metadata
         .offsets
         .encode_after(after, OFFSET_PAGE_BYTES);
-    let response = ok_text(text)?;
+    let response = ok_text(text)?.with_ext(metadata_sync::STATE_LOG_POSITION, position);
     Ok(match last {
         Some(last) => response.with_ext(metadata_sync::OFFSETS_AFTER, last),
         None => response,

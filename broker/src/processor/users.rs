@@ -46,7 +46,9 @@ pub(super) async fn change(
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {
             let before = broker.metadata.agreement.current_version();
+            let era = broker.acks.epoch();
             let response = make(&broker, from, &request)?;
+            broker.confirm_metadata(era).await?;
             broker.metadata.agreement.wait_committed(before).await?;
             Ok(response)
         }

@@ -521,9 +521,9 @@ bodies! {
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
         /// Only in files of our own brokers: snapshots of the state log from this queue offset on
-        /// replace the file, and a checksum of the offsets, which shows an edit.
+        /// replace the file.
         #[serde(skip_serializing_if = "Option::is_none")]
-        state_log: Option<(i64, u32)>,
+        state_log: Option<i64>,
     }
 
     /// Answer to GET_ALL_DELAY_OFFSET (45), and content of `delayOffset.json`. The keys are delay

@@ -277,7 +277,8 @@ impl DueMessageDeliverer {
             .is_ok_and(|topic| self.state_log.is_deleted(topic, record.physical_offset))
     }
 
-    /// Prepares a record for its real topic and queue. None if it has none, or none any more.
+    /// Prepares a record for its real topic and queue. None if it has none any more, or is there
+    /// already.
     pub(super) fn restore<'a>(
         &self,
         record: MessageRecordView<'a>,
@@ -298,7 +299,8 @@ impl DueMessageDeliverer {
             tracing::error!(topic, "a delayed message has no topic to go to; dropped");
             return None;
         }
-        (!self.is_of_deleted_topic(&record))
+        let is_delivered = self.state_log.is_delivered(record.physical_offset);
+        (!is_delivered && !self.is_of_deleted_topic(&record))
             .then(|| Self::message(topic, queue_id, record, properties))
     }
 
@@ -405,7 +407,12 @@ impl DueMessageDeliverer {
             .collect();
         let priority = self.priority(&messages[0]);
         let appended = match progress {
-            Some(progress) => self.state_log.append_delivery(priority, &puts, progress)?,
+            Some(progress) => {
+                let source = |m: &DueMessage<'_>| m.record.physical_offset.unsigned_abs();
+                let sources = messages.iter().map(source).collect();
+                self.state_log
+                    .append_delivery(priority, &puts, sources, progress)?
+            }
             None => self.store.append_with(priority, &puts)?,
         };
         self.store.drive();

@@ -1,13 +1,16 @@
 //! Decides changes of topics, consumer groups and users before the broker shows them.
 //!
-//! A broker with its own files decides alone ([`LocalMetadataCommitter`]). The members of a dledger
-//! group commit each change to their log (`dledger::metadata`). The managers of topics, groups and
-//! users only use the trait [`MetadataCommitter`].
+//! A master with a fixed role decides alone ([`LocalMetadataCommitter`]), and its state log appends
+//! the changes. The members of a dledger group commit each change as a Raft entry
+//! (`dledger::metadata`). The managers of topics, groups and users only use the trait
+//! [`MetadataCommitter`].
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use serde::{Deserialize, Serialize};
 use store::PutError;
@@ -18,6 +21,8 @@ use crate::metadata::topic::validate_name;
 
 /// Version of the encoding of [`MetadataChangeBatch`], in its first byte.
 const VERSION: u8 = 1;
+/// Largest topic, group or user in JSON. Every snapshot of the state log must be able to hold it.
+const MAX_ROW_BYTES: u64 = 1 << 20;
 
 /// A consumer group: its settings, and for each topic what a 5.x tool has forbidden (353).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -249,13 +254,37 @@ pub trait MetadataCommitter: Send + Sync {
     fn wait_committed(&self, since: MetadataCommitEra) -> MetadataCommitFuture<'_>;
 }
 
-/// For a broker that decides alone: a change is durable when its file is written.
-pub struct LocalMetadataCommitter(Arc<ConfigFileWriter>);
+/// For a broker that decides alone. It keeps the changes for [`crate::state_log`]. They count as
+/// committed when their file is written; an administrator's request also waits for their record
+/// ([`crate::BrokerState::confirm_metadata`]).
+pub struct LocalMetadataCommitter {
+    saver: Arc<ConfigFileWriter>,
+    unlogged: Mutex<Vec<MetadataChangeBatch>>,
+    is_copy: AtomicBool,
+}
 
 impl LocalMetadataCommitter {
     /// `saver` is the thread that writes the files.
     pub fn new(saver: Arc<ConfigFileWriter>) -> Self {
-        Self(saver)
+        Self {
+            saver,
+            unlogged: Mutex::default(),
+            is_copy: AtomicBool::new(false),
+        }
+    }
+
+    /// Sets whether the broker is master. Otherwise its tables are copies, and changes are refused.
+    pub(crate) fn set_role(&self, master: bool) {
+        self.is_copy.store(!master, Ordering::Release);
+    }
+
+    pub(crate) fn has_unlogged(&self) -> bool {
+        !self.unlogged.lock().is_empty()
+    }
+
+    /// The changes since they were last taken, in their order.
+    pub(crate) fn take_unlogged(&self) -> Vec<MetadataChangeBatch> {
+        std::mem::take(&mut *self.unlogged.lock())
     }
 }
 
@@ -268,7 +297,20 @@ impl MetadataCommitter for LocalMetadataCommitter {
         false
     }
 
-    fn propose(&self, _changes: MetadataChangeBatch) -> Result<(), MetadataCommitError> {
+    fn propose(&self, changes: MetadataChangeBatch) -> Result<(), MetadataCommitError> {
+        if self.is_copy.load(Ordering::Acquire) {
+            return Err(PutError::NotLeader.into());
+        }
+        let topics = changes.topics.iter().map(json_size);
+        let groups = changes.groups.iter().map(json_size);
+        let mut sizes = topics
+            .chain(groups)
+            .chain(changes.users.iter().map(json_size));
+        if let Some(size) = sizes.find(|size| *size > MAX_ROW_BYTES) {
+            let (size, limit) = (size as usize, MAX_ROW_BYTES as usize);
+            return Err(PutError::MessageTooLarge { size, limit }.into());
+        }
+        self.unlogged.lock().push(changes);
         Ok(())
     }
 
@@ -277,15 +319,15 @@ impl MetadataCommitter for LocalMetadataCommitter {
     }
 
     fn is_committed(&self, _since: MetadataCommitEra) -> bool {
-        self.0.is_idle()
+        self.saver.is_idle()
     }
 
     /// If a file cannot be written, the response is delayed only for a short time. The saver logs
     /// the error and tries again.
     fn wait_committed(&self, _since: MetadataCommitEra) -> MetadataCommitFuture<'_> {
         Box::pin(async {
-            if !self.0.is_idle() {
-                let saver = Arc::clone(&self.0);
+            if !self.saver.is_idle() {
+                let saver = Arc::clone(&self.saver);
                 let _ = tokio::task::spawn_blocking(move || saver.flush()).await;
             }
             Ok(())

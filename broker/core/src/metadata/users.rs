@@ -295,8 +295,9 @@ impl UserManager {
         self.changed(CompiledAclUserTable::of(version, shown()));
     }
 
-    /// All users of the table.
+    /// All users of the table, by name. They include every change that was proposed.
     pub fn rows(&self) -> Vec<User> {
+        drop(self.changing.lock());
         self.table.load().users()
     }
 
@@ -308,6 +309,12 @@ impl UserManager {
     /// The version of the table, which grows with each change.
     pub fn data_version(&self) -> DataVersion {
         self.table.load().data_version
+    }
+
+    /// The version that includes every change that was proposed.
+    pub(crate) fn settled_version(&self) -> DataVersion {
+        let _one = self.changing.lock();
+        self.data_version()
     }
 
     /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last
@@ -342,19 +349,13 @@ impl UserManager {
         }
     }
 
-    /// Copies users back from a slave, by the same rule as
-    /// [`crate::metadata::topic::TopicConfigManager::recover_from_slave`].
-    pub fn recover_from_slave(&self, slave: UserTable, whole: bool) {
+    /// Replaces the table by one that has seen more changes: that of a slave, or of the log.
+    pub fn replace_if_newer(&self, other: UserTable) {
         let _one = self.changing.lock();
-        let mut table = CompiledAclUserTable::clone(&self.table.load());
-        let counter = table.data_version.counter;
-        if !whole && counter >= slave.data_version.counter {
-            return;
+        if other.data_version.counter > self.data_version().counter {
+            self.show(CompiledAclUserTable::of(other.data_version, other.users));
+            self.save();
         }
-        slave.users.into_iter().for_each(|user| table.put(user));
-        table.data_version = slave.data_version;
-        table.data_version.counter = slave.data_version.counter.max(counter);
-        self.changed(table);
     }
 
     fn changed(&self, mut table: CompiledAclUserTable) {

@@ -1,6 +1,6 @@
-//! The state log: consumer offsets, resets, request modes, the progress of delayed messages,
-//! deletions and queue ends, as messages of the system topic [`STATE_TOPIC`]
-//! (`docs/adr/0008-state-in-the-log.md`).
+//! The state log: topics, consumer groups, users, consumer offsets, resets, request modes, the
+//! progress of delayed messages, deletions and queue ends, as messages of the system topic
+//! [`STATE_TOPIC`] (`docs/adr/0008-state-in-the-log.md`).
 //!
 //! The master changes its tables in memory and appends what has changed. So a value lies behind
 //! everything that it depends on, and every prefix of the log has a consistent state. Everybody
@@ -9,14 +9,17 @@
 //! passes that snapshot.
 //!
 //! The state is *detached* while it does not follow from the log: before the first snapshot, after
-//! another program has written `consumerOffset.json`, while a slave copies it from a master that
+//! another program has written one of the JSON files, while a slave copies it from a master that
 //! does not log it, and while a slave acts for its master. The next snapshot ends this.
 
+mod interrupted;
+mod metadata;
 mod record;
 #[cfg(test)]
 mod simulation;
+mod user_cipher;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,12 +30,15 @@ use parking_lot::{Mutex, RwLock};
 use protocol::body::SetMessageRequestModeRequestBody;
 use protocol::message::{MessageRecordView, property, push_property};
 use store::{
-    AppendResult, Clock, DiskReservePriority, MessageStore, PutError, PutMessage, StoreError,
-    TagsCode,
+    AppendResult, AppendedRecord, Clock, DiskReservePriority, MessageStore, PutError, PutMessage,
+    StoreError, TagsCode,
 };
 
+use self::interrupted::DeliveryIntent;
+pub use self::metadata::LoggedMetadata;
 pub use self::record::{DeliveryProgress, StateRecordError};
-use self::record::{QUEUES_PER_ROW, StateRecordKind, StateRow, StateUpdate};
+use self::record::{ITEMS_PER_ROW, StateRecordKind, StateRow, StateUpdate};
+pub use self::user_cipher::UserCipher;
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::topic::STATE_TOPIC;
@@ -67,6 +73,13 @@ pub struct StateLog {
     inner: Mutex<StateLogInner>,
     /// The position of each topic's last deletion, while the log has records before it.
     deleted_topics: RwLock<HashMap<String, u64>>,
+    /// Positions of waiting messages that a batch without an end has delivered, while they are in
+    /// the log.
+    delivered: RwLock<BTreeSet<u64>>,
+    /// See [`Self::read_position`].
+    read_position: AtomicU64,
+    /// A position in the last record with a deletion or a reset, or in a later snapshot.
+    barrier: AtomicU64,
     is_writer: AtomicBool,
     is_attached: AtomicBool,
     /// The tables may contain changes that the log does not have.
@@ -74,6 +87,8 @@ pub struct StateLog {
     /// On the monotonic clock, see [`Self::renew_lease`].
     lease_until_ms: AtomicU64,
     on_progress: OnceLock<DeliveryProgressListener>,
+    /// Empty in a dledger group.
+    metadata: OnceLock<LoggedMetadata>,
 }
 
 #[derive(Default)]
@@ -97,6 +112,12 @@ struct StateLogInner {
     progress: DeliveryProgress,
     /// The part of `progress` that is in the log.
     logged_progress: DeliveryProgress,
+    /// The last applied record, if it begins a batch of due messages.
+    open_delivery: Option<DeliveryIntent>,
+    /// The encrypted users of the snapshot and of the changes behind it, until writing begins.
+    logged_users: Vec<String>,
+    /// End of the last appended record with topics, groups or users.
+    metadata_end: u64,
 }
 
 /// An entry of the state log's ConsumeQueue.
@@ -133,17 +154,27 @@ impl StateLog {
             store_host,
             inner: Mutex::default(),
             deleted_topics: RwLock::default(),
+            delivered: RwLock::default(),
+            read_position: AtomicU64::new(0),
+            barrier: AtomicU64::new(0),
             is_writer: AtomicBool::new(false),
             is_attached: AtomicBool::new(false),
             must_reload: AtomicBool::new(true),
             lease_until_ms: AtomicU64::new(NO_LEASE),
             on_progress: OnceLock::new(),
+            metadata: OnceLock::new(),
         }
     }
 
     /// Sets the listener for progress that is read from the log. Only the first call has an effect.
     pub fn on_progress(&self, listener: DeliveryProgressListener) {
         let _ = self.on_progress.set(listener);
+    }
+
+    /// Makes these tables a part of the state. Only the first call has an effect.
+    pub fn include_metadata(&self, metadata: LoggedMetadata) {
+        metadata.committer.set_role(false);
+        let _ = self.metadata.set(metadata);
     }
 
     /// Whether the state follows from the log. Does not block.
@@ -168,6 +199,24 @@ impl StateLog {
     /// Whether [`Self::is_deleted`] is true for any record. Does not block.
     pub fn has_deletions(&self) -> bool {
         !self.deleted_topics.read().is_empty()
+    }
+
+    /// Whether the waiting message at this position is delivered, although the progress may not
+    /// include it. Does not block.
+    pub fn is_delivered(&self, position: i64) -> bool {
+        self.delivered.read().contains(&position.unsigned_abs())
+    }
+
+    /// On a slave: the offsets that were committed here have met all deletions and resets below
+    /// this position. The slave names it when it hands them back. Does not block.
+    pub fn read_position(&self) -> u64 {
+        self.read_position.load(Ordering::Acquire)
+    }
+
+    /// Whether the offsets of a slave with this [`Self::read_position`] may belong to a deleted topic
+    /// or group, or be older than a reset. Does not block.
+    pub fn is_stale(&self, read_position: u64) -> bool {
+        self.is_attached() && read_position <= self.barrier.load(Ordering::Acquire)
     }
 
     /// The queue offset behind the last visible record.
@@ -206,7 +255,12 @@ impl StateLog {
         let truncations = self.store.truncation_count();
         let was_truncated = std::mem::replace(&mut inner.truncations, truncations) != truncations;
         let reloads = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
-        let end = self.end_offset();
+        let (visible, end) = (self.store.confirm_offset(), self.end_offset());
+        // At the start it is unknown which records are newer than the commits in the file.
+        if inner.cursor > 0 || !reloads {
+            self.drop_stale_commits(inner.cursor..end);
+        }
+        self.read_position.store(visible, Ordering::Release);
         // Records below this offset are older than the state that came from elsewhere.
         let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
         self.offsets.set_state_log_offset(floor);
@@ -224,6 +278,26 @@ impl StateLog {
             self.set_snapshot(inner, None);
         }
         applied.map(drop)
+    }
+
+    /// Drops the commits to this slave that a deletion or a reset in these records ends. It reads
+    /// them even if a snapshot follows or the state is detached.
+    fn drop_stale_commits(&self, offsets: Range<i64>) {
+        if offsets.is_empty() || !self.offsets.may_have_own_commits() {
+            return;
+        }
+        let mut records = self.records(offsets);
+        records.retain(|record| record.is(StateRecordKind::Changes));
+        let mut barriers = Vec::new();
+        let read = self.read(&records, |row, _| {
+            barriers.extend(row.is_barrier().then_some(row));
+        });
+        if read.is_err() || !barriers.is_empty() {
+            self.offsets.retain_own_commits(|group, topic, queue_id| {
+                let ends = |row: &StateRow| row.ends_offset(group, topic, queue_id);
+                read.is_ok() && !barriers.iter().any(ends)
+            });
+        }
     }
 
     /// The visible records with these queue offsets.
@@ -335,6 +409,7 @@ impl StateLog {
             }
         }
         self.apply_queue_ends(&update.queue_ends, position);
+        inner.logged_users = update.users;
         if !is_newer {
             return Ok(false);
         }
@@ -344,6 +419,13 @@ impl StateLog {
         inner.applied_position = changes.last().unwrap_or(&last).position;
         inner.needs_snapshot = false;
         inner.progress = DeliveryProgress::default();
+        inner.open_delivery = update.open_delivery;
+        *self.delivered.write() = update.delivered.into_iter().collect();
+        let barrier = update.barrier.unwrap_or(last.position);
+        self.barrier.store(barrier, Ordering::Release);
+        if let Some(metadata) = self.metadata.get() {
+            metadata.replace(update.metadata);
+        }
         self.offsets.replace_from_log(&update.offsets);
         self.request_modes.replace(update.request_modes);
         self.apply_progress(inner, &update.progress);
@@ -370,6 +452,13 @@ impl StateLog {
         }
         for (group, offsets) in &update.deleted_groups {
             self.forget_group(group, *offsets);
+        }
+        inner.open_delivery = update.open_delivery;
+        self.barrier
+            .fetch_max(update.barrier.unwrap_or(0), Ordering::AcqRel);
+        inner.logged_users.extend(update.users);
+        if let Some(metadata) = self.metadata.get() {
+            metadata.apply(update.metadata);
         }
         self.offsets.update_from_log(&update.offsets);
         for mode in update.request_modes {
@@ -492,9 +581,20 @@ impl StateLog {
         let appended = self.store.cached_end_offset(STATE_TOPIC, 0);
         inner.needs_snapshot |= appended.is_some_and(|end| end != self.end_offset());
         self.offsets.set_role(true);
+        if let Some(metadata) = self.metadata.get() {
+            let has_users = metadata.merge_users(&std::mem::take(&mut inner.logged_users));
+            inner.needs_snapshot |= !has_users && inner.snapshot.is_some();
+            inner.metadata_end = 0;
+            metadata.committer.set_role(true);
+        }
+        let open_delivery = inner.open_delivery.take();
         if inner.snapshot.is_none() {
             inner.progress = DeliveryProgress::default();
             inner.logged_progress = DeliveryProgress::default();
+            self.delivered.write().clear();
+        } else if let Some(intent) = open_delivery {
+            self.delivered.write().extend(intent.delivered(&self.store));
+            inner.needs_snapshot = true;
         }
         inner.progress.merge(&prepare());
         self.lease_until_ms.store(NO_LEASE, Ordering::Release);
@@ -506,6 +606,9 @@ impl StateLog {
     pub fn end_writing(&self) {
         if self.is_writer.load(Ordering::Acquire) {
             self.offsets.set_role(false);
+            if let Some(metadata) = self.metadata.get() {
+                metadata.committer.set_role(false);
+            }
             self.must_reload.store(true, Ordering::Release);
             self.is_writer.store(false, Ordering::Release);
         }
@@ -556,6 +659,25 @@ impl StateLog {
         self.write_changes(&mut self.inner.lock())
     }
 
+    /// Appends the changes of topics, groups and users. Returns where the last of their records
+    /// ends; 0 if this writer has appended none.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::flush`].
+    pub fn flush_metadata(&self) -> Result<u64, PutError> {
+        let mut inner = self.inner.lock();
+        if self.has_unlogged_metadata() || inner.needs_snapshot && self.metadata.get().is_some() {
+            self.write_changes(&mut inner)?;
+        }
+        Ok(inner.metadata_end)
+    }
+
+    fn has_unlogged_metadata(&self) -> bool {
+        let metadata = self.metadata.get();
+        metadata.is_some_and(|metadata| metadata.committer.has_unlogged())
+    }
+
     /// Notes progress that needs no message in the log. The next [`Self::tick`] appends it.
     pub fn note_progress(&self, progress: &DeliveryProgress) {
         let mut inner = self.inner.lock();
@@ -564,23 +686,30 @@ impl StateLog {
         }
     }
 
-    /// Appends due messages, and behind them the progress that includes them: both or nothing.
+    /// Appends due messages, and behind them the progress that includes them. `sources` are the
+    /// positions at which they have waited.
     ///
     /// # Errors
     ///
-    /// As [`MessageStore::append_with`], or if this broker is not the writer.
+    /// As [`MessageStore::append_with`], or if this broker is not the writer. Nothing is appended
+    /// then.
     pub fn append_delivery(
         &self,
         priority: DiskReservePriority,
         messages: &[PutMessage<'_>],
+        sources: Vec<u64>,
         progress: &DeliveryProgress,
     ) -> Result<AppendResult, PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
-        let rows = progress.rows_since(&DeliveryProgress::default());
-        let body = record::encode(&rows, usize::MAX).concat();
-        let appended = self.append(priority, messages, StateRecordKind::Changes, &body)?;
-        inner.change_bytes += appended.records.last().map_or(0, |r| u64::from(r.size));
+        let encode = |rows: &[StateRow]| record::encode(rows, usize::MAX).concat();
+        let intent = (!self.store.is_raft_log()).then(|| encode(&[StateRow::Delivering(sources)]));
+        let body = encode(&progress.rows_since(&DeliveryProgress::default()));
+        let kind = StateRecordKind::Changes;
+        let appended = self.append(priority, intent.as_deref(), messages, kind, &body)?;
+        let size = |record: &AppendedRecord| u64::from(record.size);
+        let message_bytes: u64 = appended.records.iter().map(size).sum();
+        inner.change_bytes += appended.end - appended.phy_offset - message_bytes;
         inner.progress.merge(progress);
         inner.logged_progress.merge(progress);
         Ok(appended)
@@ -646,7 +775,7 @@ impl StateLog {
 
     /// Appends one row and returns its position, or leaves it to the next snapshot.
     fn write_or_defer(&self, inner: &mut StateLogInner, row: StateRow) -> Option<u64> {
-        let written = self.write_rows(inner, &[row]);
+        let written = self.write_rows(inner, vec![row]);
         inner.needs_snapshot |= written.is_err();
         written.ok()
     }
@@ -703,15 +832,17 @@ impl StateLog {
     }
 
     fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
-        let has_changes = self.offsets.has_unlogged() || inner.progress != inner.logged_progress;
+        let has_changes = self.offsets.has_unlogged()
+            || self.has_unlogged_metadata()
+            || inner.progress != inner.logged_progress;
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
         }
         self.prepare_append(inner)?;
-        let offsets = self.offsets.take_unlogged(QUEUES_PER_ROW);
+        let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
         let mut rows = inner.progress.rows_since(&inner.logged_progress);
         rows.extend(offsets.iter().cloned().map(StateRow::Offsets));
-        if let Err(error) = self.write_rows(inner, &rows) {
+        if let Err(error) = self.write_rows(inner, rows) {
             self.offsets.restore_unlogged(&offsets);
             return Err(error);
         }
@@ -719,14 +850,28 @@ impl StateLog {
         Ok(())
     }
 
-    /// Returns the position of the last record.
-    fn write_rows(&self, inner: &mut StateLogInner, rows: &[StateRow]) -> Result<u64, PutError> {
+    /// Appends the changes of topics, groups and users, and behind them these rows, which may
+    /// depend on them. Returns the position of the last record.
+    fn write_rows(&self, inner: &mut StateLogInner, rows: Vec<StateRow>) -> Result<u64, PutError> {
         self.prepare_append(inner)?;
+        let mut all = self.metadata.get().map_or_else(Vec::new, |metadata| {
+            metadata.change_rows(&metadata.committer.take_unlogged(), self.row_limit())
+        });
+        let has_metadata = !all.is_empty();
+        let has_barrier = rows.iter().any(StateRow::is_barrier);
+        all.extend(rows);
         let mut position = 0;
-        for body in record::encode(rows, self.record_limit()) {
-            let appended = self.write_record(StateRecordKind::Changes, &body)?;
+        for body in record::encode(&all, self.record_limit()) {
+            let appended = self.write_record(StateRecordKind::Changes, &body);
+            let appended = appended.inspect_err(|_| inner.needs_snapshot |= has_metadata)?;
             inner.change_bytes += appended.end - appended.phy_offset;
             position = appended.phy_offset;
+            if has_metadata {
+                inner.metadata_end = appended.end;
+            }
+            if has_barrier {
+                self.barrier.store(position, Ordering::Release);
+            }
         }
         Ok(position)
     }
@@ -746,11 +891,15 @@ impl StateLog {
             let appended = self.write_record(kind, body)?;
             extent = Some(extent.map_or(appended.phy_offset, |e| e.start)..appended.end);
             bytes += appended.end - appended.phy_offset;
+            self.barrier.store(appended.phy_offset, Ordering::Release);
         }
         if let (None, Some(extent)) = (&inner.snapshot, &extent) {
             // Until it is on disk, a backup or a power cut leaves only the files, which must not
             // get ahead of the log.
             self.store.wait_flushed(extent.end, FLUSH_TIMEOUT);
+        }
+        if let (Some(_), Some(extent)) = (self.metadata.get(), &extent) {
+            inner.metadata_end = extent.end;
         }
         self.set_snapshot(inner, extent);
         (inner.snapshot_bytes, inner.change_bytes) = (bytes, 0);
@@ -774,11 +923,18 @@ impl StateLog {
                 position: Some(at),
             })
             .collect();
+        if let Some(metadata) = self.metadata.get() {
+            rows.extend(metadata.snapshot_rows(self.row_limit()));
+        }
         rows.extend(inner.progress.rows_since(&DeliveryProgress::default()));
         let modes = self.request_modes.rows();
         rows.extend(modes.into_iter().map(StateRow::RequestMode));
-        self.offsets.take_unlogged(QUEUES_PER_ROW);
-        let offsets = self.offsets.rows(QUEUES_PER_ROW);
+        self.delivered.write().retain(|position| *position >= min);
+        let delivered = Vec::from_iter(self.delivered.read().iter().copied());
+        let delivered = delivered.chunks(ITEMS_PER_ROW).map(<[u64]>::to_vec);
+        rows.extend(delivered.map(StateRow::Delivered));
+        self.offsets.clear_unlogged();
+        let offsets = self.offsets.rows(ITEMS_PER_ROW);
         rows.extend(offsets.into_iter().map(StateRow::Offsets));
         for (topic, queue_ids) in self.store.queues() {
             let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
@@ -787,7 +943,7 @@ impl StateLog {
                 .map(|id| (id, end(id)))
                 .filter(|(_, end)| *end != Some(0) && topic != STATE_TOPIC)
                 .collect();
-            rows.extend(ends.chunks(QUEUES_PER_ROW).map(|ends| StateRow::QueueEnds {
+            rows.extend(ends.chunks(ITEMS_PER_ROW).map(|ends| StateRow::QueueEnds {
                 topic: topic.clone(),
                 ends: ends.to_vec(),
             }));
@@ -802,16 +958,22 @@ impl StateLog {
         MAX_RECORD_BYTES.min(self.store.segment_size() / MIN_RECORDS_PER_SEGMENT) as usize
     }
 
+    /// Size of a row with many topics, groups or users. It leaves room for encryption.
+    fn row_limit(&self) -> u64 {
+        self.record_limit() as u64 / 2
+    }
+
     fn write_record(&self, kind: StateRecordKind, body: &[u8]) -> Result<AppendResult, PutError> {
-        let appended = self.append(DiskReservePriority::Essential, &[], kind, body);
+        let appended = self.append(DiskReservePriority::Essential, None, &[], kind, body);
         self.store.drive();
         appended
     }
 
-    /// Appends messages and a state record behind them.
+    /// Appends messages and a state record behind them. `intent` is the body of one before them.
     fn append(
         &self,
         priority: DiskReservePriority,
+        intent: Option<&[u8]>,
         messages: &[PutMessage<'_>],
         kind: StateRecordKind,
         body: &[u8],
@@ -837,7 +999,9 @@ impl StateLog {
             unique_key: "",
             keys: "",
         };
-        self.store.append_with_state(priority, messages, record)
+        let intent = intent.map(|body| PutMessage { body, ..record });
+        self.store
+            .append_with_state(priority, intent, messages, record)
     }
 }
 

@@ -8,11 +8,13 @@ use protocol::body::SetMessageRequestModeRequestBody;
 use serde::{Deserialize, Serialize};
 use store::TimerProgress;
 
+use super::interrupted::DeliveryIntent;
+use crate::metadata::committer::MetadataChangeBatch;
 use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
 
 const VERSION: u8 = 1;
-/// Most queues in one row, so that a topic with many queues can be split between records.
-pub(super) const QUEUES_PER_ROW: usize = 32;
+/// Most queues or positions in one row, so that a long list can be split between records.
+pub(super) const ITEMS_PER_ROW: usize = 32;
 
 /// The kind of a record. It is the record's tag, so the ConsumeQueue alone shows where snapshots
 /// are.
@@ -43,6 +45,10 @@ impl StateRecordKind {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum StateRow {
+    /// Topics and consumer groups; never users.
+    Metadata(MetadataChangeBatch),
+    /// Users, encrypted by [`super::UserCipher`].
+    Users(String),
     Offsets(ConsumerOffsetRow),
     RequestMode(SetMessageRequestModeRequestBody),
     /// Messages of the level below this queue offset are delivered.
@@ -56,6 +62,11 @@ pub(super) enum StateRow {
         delivered_below: u64,
         queue_offset: i64,
     },
+    /// See [`DeliveryIntent::sources`].
+    Delivering(Vec<u64>),
+    /// Only in snapshots: positions of waiting messages that are delivered, although the progress
+    /// may not include them.
+    Delivered(Vec<u64>),
     /// Everything of this topic before `position` has ended. Without a position, that of the
     /// record counts.
     TopicDeleted {
@@ -80,6 +91,31 @@ pub(super) enum StateRow {
         /// The queue ends are those of this position in the log, or later ones.
         position: u64,
     },
+}
+
+impl StateRow {
+    /// Whether this is a deletion or a reset. It ends what was committed to a slave before the slave
+    /// had it.
+    pub(super) fn is_barrier(&self) -> bool {
+        match self {
+            Self::Offsets(row) => !row.resets.is_empty(),
+            Self::TopicDeleted { position, .. } => position.is_none(),
+            Self::GroupDeleted { offsets, .. } => *offsets,
+            _ => false,
+        }
+    }
+
+    /// Whether this barrier concerns the offset of this group, topic and queue.
+    pub(super) fn ends_offset(&self, of_group: &str, of_topic: &str, queue_id: i32) -> bool {
+        match self {
+            Self::Offsets(row) => {
+                row.group == of_group && row.topic == of_topic && row.resets.contains(&queue_id)
+            }
+            Self::TopicDeleted { topic, .. } => topic == of_topic,
+            Self::GroupDeleted { group, .. } => group == of_group,
+            _ => false,
+        }
+    }
 }
 
 /// Why a record cannot be used.
@@ -174,9 +210,19 @@ impl DeliveryProgress {
 /// deletion has ended.
 #[derive(Debug, Default)]
 pub(super) struct StateUpdate {
+    /// Changes of topics and groups, in their order.
+    pub(super) metadata: Vec<MetadataChangeBatch>,
+    /// Encrypted changes of users, in their order.
+    pub(super) users: Vec<String>,
     pub(super) offsets: LoggedOffsetTable,
     pub(super) request_modes: Vec<SetMessageRequestModeRequestBody>,
     pub(super) progress: DeliveryProgress,
+    /// The last row, if it begins a batch of due messages.
+    pub(super) open_delivery: Option<DeliveryIntent>,
+    /// See [`StateRow::Delivered`].
+    pub(super) delivered: Vec<u64>,
+    /// Position of the last record with a [barrier](StateRow::is_barrier).
+    pub(super) barrier: Option<u64>,
     /// The position of each topic's last deletion.
     pub(super) deleted_topics: BTreeMap<String, u64>,
     /// Each with whether its offsets are deleted.
@@ -187,17 +233,25 @@ pub(super) struct StateUpdate {
 impl StateUpdate {
     /// Adds a row of the record at this position of the log.
     pub(super) fn push(&mut self, row: StateRow, record_position: u64) {
+        self.open_delivery = None;
+        if row.is_barrier() {
+            self.barrier = Some(record_position);
+        }
         match row {
+            StateRow::Delivering(sources) => {
+                let position = record_position;
+                self.open_delivery = Some(DeliveryIntent { position, sources });
+            }
+            StateRow::Delivered(positions) => self.delivered.extend(positions),
+            StateRow::Metadata(changes) => self.metadata.push(changes),
+            StateRow::Users(sealed) => self.users.push(sealed),
             StateRow::Offsets(row) => {
                 let topics = self.offsets.entry(row.group).or_default();
                 let queues = topics.entry(row.topic).or_default();
                 for (queue_id, offset) in row.queues {
-                    let is_reset_pending = row.resets.contains(&queue_id);
-                    let before = queues.get(&queue_id);
                     let logged = LoggedOffset {
                         offset,
-                        is_reset_pending,
-                        was_reset: is_reset_pending || before.is_some_and(|o| o.was_reset),
+                        is_reset_pending: row.resets.contains(&queue_id),
                     };
                     queues.insert(queue_id, logged);
                 }

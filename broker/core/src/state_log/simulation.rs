@@ -316,8 +316,9 @@ impl History {
                 *master.level_offset.lock() = model.level_offset;
                 let progress = DeliveryProgress::of_levels([(LEVEL, model.level_offset)]);
                 let priority = DiskReservePriority::FollowUp;
-                let deliver =
-                    |due: &[PutMessage<'_>]| log.append_delivery(priority, due, &progress);
+                let deliver = |due: &[PutMessage<'_>]| {
+                    log.append_delivery(priority, due, Vec::new(), &progress)
+                };
                 master.with_message((DELIVERED, 0), deliver).unwrap();
             }
             15 => offsets.persist(&master.saver),

@@ -44,8 +44,9 @@ impl MessageStore {
         result
     }
 
-    /// Like [`MessageStore::append_with`], with a record of the broker's state behind the messages.
-    /// `maxMessageSize` does not apply to that record, and the statistics do not count it.
+    /// Like [`MessageStore::append_with`], with records of the broker's state before and behind the
+    /// messages. `maxMessageSize` does not apply to these, and neither the statistics nor
+    /// [`AppendResult::records`] count them.
     ///
     /// # Errors
     ///
@@ -53,23 +54,32 @@ impl MessageStore {
     pub fn append_with_state(
         &self,
         priority: DiskReservePriority,
+        before: Option<PutMessage<'_>>,
         messages: &[PutMessage<'_>],
-        state: PutMessage<'_>,
+        behind: PutMessage<'_>,
     ) -> Result<AppendResult, PutError> {
-        let all = [messages, &[state]].concat();
+        let before = before.as_slice();
+        let all = [before, messages, &[behind]].concat();
         let mut encoded = SmallVec::<[_; 1]>::new();
-        let result = self
+        let mut result = self
             .check_writable(priority, || payload_bytes(&all))
             .map_err(PutError::from)
+            .and_then(|()| self.encode(before, usize::MAX, &mut encoded))
             .and_then(|()| self.encode(messages, self.config.max_message_size, &mut encoded))
-            .and_then(|()| self.encode(&[state], usize::MAX, &mut encoded))
+            .and_then(|()| self.encode(&[behind], usize::MAX, &mut encoded))
             .and_then(|()| self.append_encoded(&all, &mut encoded, || Ok(())));
-        let bytes = result.as_ref().map(|done| {
-            let records = &done.records[..messages.len()];
-            records.iter().map(|record| u64::from(record.size)).sum()
+        let bytes = result.as_mut().ok().map(|done| {
+            done.records.pop();
+            done.records.drain(..before.len());
+            done.records.iter().map(|r| u64::from(r.size)).sum()
         });
-        self.count_puts(messages.len(), bytes.ok());
+        self.count_puts(messages.len(), bytes);
         result
+    }
+
+    /// Whether this is the log of a dledger member, in which each append is one entry.
+    pub fn is_raft_log(&self) -> bool {
+        self.frames.is_some()
     }
 
     /// `bytes` is `None` if the messages were refused.

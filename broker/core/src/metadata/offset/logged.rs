@@ -25,8 +25,6 @@ pub(crate) struct ConsumerOffsetRow {
 pub(crate) struct LoggedOffset {
     pub(crate) offset: Option<i64>,
     pub(crate) is_reset_pending: bool,
-    /// One of the records had a pending reset.
-    pub(crate) was_reset: bool,
 }
 
 /// By group, topic and queue id.
@@ -35,7 +33,10 @@ pub(crate) type LoggedOffsetTable = HashMap<String, HashMap<String, BTreeMap<i32
 impl GroupTopicOffsets {
     /// Takes the master's offset, unless one that was committed to this slave is newer.
     fn apply(&mut self, queue_id: i32, logged: LoggedOffset) {
-        let own = self.own.remove(&queue_id).filter(|_| !logged.was_reset);
+        let own = self
+            .own
+            .remove(&queue_id)
+            .filter(|_| !logged.is_reset_pending);
         let offset = match (self.committed.remove(&queue_id), own) {
             (Some(here), Some(base)) => merge::with_logged(here, base, logged.offset),
             _ => logged.offset,
@@ -106,20 +107,42 @@ impl ConsumerOffsetManager {
         offsets.unlogged.insert(queue_id);
     }
 
-    /// Whether this slave has commits that differ from the logged offsets. It forgets the others,
-    /// because no record would ever confirm them.
-    pub fn has_commits_for_master(&self) -> bool {
-        let mut has_any = false;
-        for cell in self.groups.read().values().flat_map(HashMap::values) {
-            let GroupTopicOffsets { own, committed, .. } = &mut *cell.offsets.lock();
-            own.retain(|queue_id, base| committed.get(queue_id) != Some(base));
-            has_any |= !own.is_empty();
+    /// Whether offsets may have been committed to this slave that its master does not have.
+    pub fn may_have_own_commits(&self) -> bool {
+        self.may_have_own.load(Ordering::Acquire)
+    }
+
+    /// Keeps those commits to this slave for which `keep` is true. It gets group, topic and queue
+    /// id. Commits that equal the logged offset are dropped, because no record would confirm them.
+    pub fn retain_own_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
+        if !self.may_have_own.swap(false, Ordering::AcqRel) {
+            return;
         }
-        has_any
+        for (group, topics) in self.groups.read().iter() {
+            for (topic, cell) in topics {
+                let GroupTopicOffsets { own, committed, .. } = &mut *cell.offsets.lock();
+                let before = own.len();
+                own.retain(|id, base| committed.get(id) != Some(base) && keep(group, topic, *id));
+                self.dirty.fetch_or(own.len() < before, Ordering::Relaxed);
+                self.may_have_own
+                    .fetch_or(!own.is_empty(), Ordering::AcqRel);
+            }
+        }
     }
 
     pub(crate) fn has_unlogged(&self) -> bool {
         !self.unlogged.lock().is_empty()
+    }
+
+    /// Forgets which offsets have changed, because a snapshot has or replaces all of them.
+    pub(crate) fn clear_unlogged(&self) {
+        let keys = std::mem::take(&mut *self.unlogged.lock());
+        for cell in keys
+            .iter()
+            .filter_map(|(group, topic)| self.cell(group, topic))
+        {
+            cell.offsets.lock().unlogged.clear();
+        }
     }
 
     /// The offsets that have changed since they were last taken.
@@ -162,15 +185,10 @@ impl ConsumerOffsetManager {
         rows
     }
 
-    /// Applies changes that the master has logged.
-    pub(crate) fn update_from_log(&self, changes: &LoggedOffsetTable) {
-        self.apply_logged(changes, |logged| logged);
-    }
-
     /// Replaces the table by that of the log. Offsets that were committed here and that the master
     /// does not have yet are kept.
     pub(crate) fn replace_from_log(&self, table: &LoggedOffsetTable) {
-        self.take_unlogged(usize::MAX);
+        self.clear_unlogged();
         let mut emptied = Vec::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
@@ -187,21 +205,18 @@ impl ConsumerOffsetManager {
             }
         }
         self.remove_if_empty(emptied);
-        // These records may have been applied before, so only a pending reset is known to be new.
-        self.apply_logged(table, |logged| LoggedOffset {
-            was_reset: logged.is_reset_pending,
-            ..logged
-        });
+        self.update_from_log(table);
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    fn apply_logged(&self, table: &LoggedOffsetTable, map: impl Fn(LoggedOffset) -> LoggedOffset) {
-        for (group, topics) in table {
+    /// Applies changes that the master has logged.
+    pub(crate) fn update_from_log(&self, changes: &LoggedOffsetTable) {
+        for (group, topics) in changes {
             for (topic, queues) in topics {
                 let cell = self.cell_or_insert(group, topic);
                 let mut offsets = cell.offsets.lock();
                 for (queue_id, logged) in queues {
-                    offsets.apply(*queue_id, map(*logged));
+                    offsets.apply(*queue_id, *logged);
                 }
                 self.dirty.store(true, Ordering::Relaxed);
             }

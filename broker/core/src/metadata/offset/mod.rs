@@ -80,6 +80,8 @@ pub struct ConsumerOffsetManager {
     persisting: Mutex<()>,
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_copy: AtomicBool,
+    /// False if no cell has [`GroupTopicOffsets::own`] queues.
+    may_have_own: AtomicBool,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
     unchecked: Mutex<HashMap<Box<str>, UncheckedConsumerOffsets>>,
     /// Groups and topics with [`GroupTopicOffsets::unlogged`] queues. Locked after a cell.
@@ -111,8 +113,7 @@ impl ConsumerOffsetManager {
         path: PathBuf,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let wrapper = config_file::read(&path)?;
-        Ok(Self::with(path, wrapper, clock))
+        Self::read(&path, path.clone(), clock)
     }
 
     /// With light queues (`enableLmq`), all offsets are in another file (upstream
@@ -140,24 +141,23 @@ impl ConsumerOffsetManager {
         } else {
             &path
         };
-        let wrapper = config_file::read(source)?;
         Ok(Self {
             is_split: has_light_queues,
-            ..Self::with(path, wrapper, clock)
+            ..Self::read(source, path.clone(), clock)?
         })
     }
 
-    fn with(
+    /// Reads the table from `source`. It is saved in `path`.
+    fn read(
+        source: &Path,
         path: PathBuf,
-        wrapper: Option<ConsumerOffsetSerializeWrapper>,
         clock: Arc<dyn Clock>,
-    ) -> Self {
-        let state_log_offset = wrapper.as_ref().map_or(Some(0), |file| {
-            let light = file.lmq_offset_table.clone().unwrap_or_default();
-            let sum = checksum(&file.offset_table, &light);
-            let (offset, _) = file.state_log.filter(|(_, saved)| *saved == sum)?;
-            Some(offset)
-        });
+    ) -> Result<Self, config_file::ConfigFileError> {
+        let wrapper: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
+        let state_log_offset = wrapper
+            .as_ref()
+            .map_or(Some(0), |file| file.state_log)
+            .filter(|_| !config_file::is_foreign(source));
         let manager = Self {
             unlogged: Mutex::default(),
             state_log_offset: Mutex::new(state_log_offset),
@@ -171,13 +171,14 @@ impl ConsumerOffsetManager {
             dirty: AtomicBool::new(false),
             persisting: Mutex::new(()),
             is_copy: AtomicBool::new(false),
+            may_have_own: AtomicBool::new(true),
             unchecked: Mutex::default(),
         };
         if let Some(wrapper) = wrapper {
             manager.replace(wrapper);
         }
         manager.dirty.store(false, Ordering::Relaxed);
-        manager
+        Ok(manager)
     }
 
     /// Replaces the table by that of a file.
@@ -250,6 +251,7 @@ impl ConsumerOffsetManager {
         if self.is_copy() {
             let base = previous.unwrap_or(NO_OFFSET);
             offsets.own.entry(queue_id).or_insert(base);
+            self.may_have_own.store(true, Ordering::Release);
         } else if previous != Some(offset) {
             self.mark_unlogged(key, offsets, queue_id);
         }
@@ -738,7 +740,7 @@ impl ConsumerOffsetManager {
         }
         if let Some(offset) = state_log_offset {
             out.push_str(",\"stateLog\":");
-            out.push_str(&json(&(offset, checksum(&table, &light))));
+            out.push_str(&json(&offset));
         }
         out.push('}');
         (out, last)
@@ -750,7 +752,7 @@ impl ConsumerOffsetManager {
         if self.dirty.swap(false, Ordering::Relaxed) {
             let (text, _) = self.encode_part("", usize::MAX, true);
             self.file_bytes.store(text.len(), Ordering::Relaxed);
-            saver.save(self.path.clone(), text);
+            saver.save(self.path.clone(), config_file::with_checksum(&text));
         }
     }
 
@@ -808,11 +810,6 @@ pub fn split_key(key: &str) -> Option<(&str, &str)> {
         Some(at) => Some((&key[..at], &key[at + TOPIC_GROUP_SEPARATOR.len_utf8()..])),
         None => key.rsplit_once(TOPIC_GROUP_SEPARATOR),
     }
-}
-
-/// Checksum of the offsets in a file.
-fn checksum(table: &OffsetTable, light: &BTreeMap<String, i64>) -> u32 {
-    crc32fast::hash(json(&(table, light)).as_bytes())
 }
 
 fn key_of(topic: &str, group: &str) -> String {

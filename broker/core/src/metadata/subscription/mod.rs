@@ -177,15 +177,13 @@ impl SubscriptionGroupManager {
     }
 
     /// All groups except the system groups with their default settings, which each broker creates
-    /// itself.
+    /// itself, by name.
     pub fn rows(&self) -> Vec<SubscriptionGroupRow> {
         let inner = self.inner.read();
-        inner
-            .groups
-            .values()
-            .map(|config| inner.row(config))
-            .filter(|row| !is_as_made(row))
-            .collect()
+        let rows = inner.groups.values().map(|config| inner.row(config));
+        let mut rows: Vec<_> = rows.filter(|row| !is_as_made(row)).collect();
+        rows.sort_unstable_by(|a, b| a.config.group_name.cmp(&b.config.group_name));
+        rows
     }
 
     /// The text of the file for these groups and this broker's system groups.
@@ -340,7 +338,8 @@ impl SubscriptionGroupManager {
         let inner = Arc::clone(&self.inner);
         self.saver.save_later(self.path.clone(), move || {
             let tables = inner.read().clone();
-            serde_json::to_string_pretty(&tables.wrapper()).unwrap_or_default()
+            let text = serde_json::to_string_pretty(&tables.wrapper());
+            config_file::with_checksum(&text.unwrap_or_default())
         });
     }
 }

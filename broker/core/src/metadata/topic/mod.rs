@@ -490,7 +490,7 @@ impl TopicConfigManager {
         true
     }
 
-    /// Copies this broker's table back from a slave (21). `whole`: the broker has lost its own
+    /// Copies this broker's table back from a slave (21), if the log does not have it. `whole`: the broker has lost its own
     /// table, so the slave's is used. Otherwise the table with more changes is used. A topic that
     /// exists only on this broker is kept.
     pub fn recover_from_slave(
@@ -566,11 +566,13 @@ impl TopicConfigManager {
         self.system.iter().filter_map(|name| table.get(name))
     }
 
-    /// All topics except the system topics, which each broker creates itself.
+    /// All topics except the system topics, which each broker creates itself, by name. They
+    /// include every change that was proposed.
     pub fn rows(&self) -> Vec<TopicConfig> {
-        let table = self.table.load();
-        table
-            .iter()
+        drop(self.writing.lock());
+        let table = self.table.load_full();
+        let topics = table.sorted().iter();
+        topics
             .filter(|t| !self.system.iter().any(|s| s == t.name()))
             .map(|t| t.config.clone())
             .collect()
@@ -715,7 +717,8 @@ impl TopicConfigManager {
         // Encoding a large table takes long, and there may be many changes at once, so it is done
         // later.
         self.saver.save_later(self.path.clone(), move || {
-            serde_json::to_string_pretty(&table.wrapper(table.sorted())).unwrap_or_default()
+            let text = serde_json::to_string_pretty(&table.wrapper(table.sorted()));
+            config_file::with_checksum(&text.unwrap_or_default())
         });
     }
 }

@@ -1,0 +1,54 @@
+//! Finds the due messages of a batch whose end is lost.
+//!
+//! Outside of a dledger group an append is not atomic: a power cut, or the loss of a master, can
+//! end the log between two of its records. So a batch begins with a record that lists where its
+//! messages have waited, and ends with the progress. The next master skips those that are there.
+
+use protocol::message::MessageRecordView;
+use store::MessageStore;
+
+/// The first record of a batch of due messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DeliveryIntent {
+    /// Where it is in the log.
+    pub(super) position: u64,
+    /// Where the waiting messages are whose copies follow, in the same order.
+    pub(super) sources: Vec<u64>,
+}
+
+impl DeliveryIntent {
+    /// Those of the sources whose copies are in the log.
+    pub(super) fn delivered(&self, store: &MessageStore) -> &[u64] {
+        let Some(intent) = store.record_at(self.position) else {
+            return &[];
+        };
+        let Ok(appended_ms) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp) else {
+            return &[];
+        };
+        let mut position = self.position + intent.len() as u64;
+        let is_next = |source: &&u64| {
+            let mut copy = store.record_at(position);
+            if copy.is_none() {
+                // The rest of the segment may be padding.
+                position = position.next_multiple_of(store.segment_size());
+                copy = store.record_at(position);
+            }
+            let (Some(copy), Some(source)) = (copy, store.record_at(**source)) else {
+                return false;
+            };
+            position += copy.len() as u64;
+            // An earlier master may have appended other messages behind the cut.
+            let parsed = MessageRecordView::parse(&copy).ok();
+            parsed
+                .zip(MessageRecordView::parse(&source).ok())
+                .is_some_and(|(copy, source)| {
+                    copy.store_timestamp == appended_ms
+                        && copy.born_timestamp == source.born_timestamp
+                        && copy.born_host == source.born_host
+                        && copy.body == source.body
+                })
+        };
+        let count = self.sources.iter().take_while(is_next).count();
+        &self.sources[..count]
+    }
+}
