@@ -258,7 +258,7 @@ impl Broker {
         state.metadata.topics.persist();
         let thread = registration::start(registration, state).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
-        broker.listen_to_store();
+        listen_to_store(state, &broker.compaction, &broker.ha);
         broker
             .compaction
             .start()
@@ -323,43 +323,6 @@ impl Broker {
     /// The response of `/metrics`.
     pub fn metrics(&self) -> String {
         http::HealthCheck::metrics(&*self.status)
-    }
-
-    fn listen_to_store(&self) {
-        let store = &self.state.store;
-        let weak = Arc::downgrade(&self.state);
-        store.on_queue_loaded(Box::new(move |queue| {
-            if let Some(state) = weak.upgrade() {
-                let (topic, queue_id) = (queue.topic(), queue.queue_id());
-                let offsets = &state.metadata.offsets;
-                offsets.report_queue_end(topic, queue_id, queue.end_offset());
-            }
-        }));
-        let weak = Arc::downgrade(&self.state);
-        store.on_arrival(Box::new(move |arrivals| {
-            if let Some(state) = weak.upgrade() {
-                on_messages_arrived(&state, arrivals);
-            }
-        }));
-        let weak = Arc::downgrade(&self.state);
-        let compaction = Arc::downgrade(&self.compaction);
-        store.set_deletion_guard(Box::new(move |log| {
-            let (Some(state), Some(compaction)) = (weak.upgrade(), compaction.upgrade()) else {
-                return false;
-            };
-            !state.schedule.has_pending_in(&log)
-                && state.timers.can_release(log.clone())
-                && transaction_check::can_release(&state, &log)
-                && compaction.can_release(&log)
-                && state.state_log.can_release(&log)
-        }));
-        let (weak, ha) = (Arc::downgrade(&self.state), Arc::downgrade(&self.ha));
-        store.on_watermark(Box::new(move |marks| {
-            if let (Some(state), Some(ha)) = (weak.upgrade(), ha.upgrade()) {
-                ha.log_moved();
-                watermark_moved(&state, &marks);
-            }
-        }));
     }
 
     /// Creates those of these users that do not exist. Only a master can do this. Another broker
@@ -596,6 +559,49 @@ impl std::fmt::Debug for Broker {
     }
 }
 
+/// Connects the store with the parts that wait for its messages and watermarks, or that keep files
+/// from being deleted.
+pub(crate) fn listen_to_store(
+    state: &Arc<BrokerState>,
+    compaction: &Arc<CompactionService>,
+    ha: &Arc<HaService>,
+) {
+    let store = &state.store;
+    let weak = Arc::downgrade(state);
+    store.on_queue_loaded(Box::new(move |queue| {
+        if let Some(state) = weak.upgrade() {
+            let (topic, queue_id) = (queue.topic(), queue.queue_id());
+            let offsets = &state.metadata.offsets;
+            offsets.report_queue_end(topic, queue_id, queue.end_offset());
+        }
+    }));
+    let weak = Arc::downgrade(state);
+    store.on_arrival(Box::new(move |arrivals| {
+        if let Some(state) = weak.upgrade() {
+            on_messages_arrived(&state, arrivals);
+        }
+    }));
+    let weak = Arc::downgrade(state);
+    let compaction = Arc::downgrade(compaction);
+    store.set_deletion_guard(Box::new(move |log| {
+        let (Some(state), Some(compaction)) = (weak.upgrade(), compaction.upgrade()) else {
+            return false;
+        };
+        !state.schedule.has_pending_in(&log)
+            && state.timers.can_release(log.clone())
+            && transaction_check::can_release(&state, &log)
+            && compaction.can_release(&log)
+            && state.state_log.can_release(&log)
+    }));
+    let (weak, ha) = (Arc::downgrade(state), Arc::downgrade(ha));
+    store.on_watermark(Box::new(move |marks| {
+        if let (Some(state), Some(ha)) = (weak.upgrade(), ha.upgrade()) {
+            ha.log_moved();
+            watermark_moved(&state, &marks);
+        }
+    }));
+}
+
 /// Called when new messages can be read: wakes everything that waits for them.
 fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[MessageArrival]) {
     let metadata = &state.metadata;
@@ -621,7 +627,7 @@ fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
 }
 
 /// Creates the shared state from the opened store and the files in `config`.
-fn build(
+pub(crate) fn build(
     settings: BrokerSettings,
     (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAcl>>),
     clock: Arc<dyn Clock>,
@@ -637,7 +643,7 @@ fn build(
     BrokerStartError,
 > {
     let raw = settings.raw.clone();
-    let saver = Arc::new(ConfigFileWriter::start().map_err(BrokerStartError::Thread)?);
+    let saver = Arc::new(config_writer(&store)?);
     let file = |name: &str| -> PathBuf { settings.root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
     let (registrar, pending) = NamesrvRegistrar::new();
@@ -747,6 +753,15 @@ fn build(
     );
     load_state_log(&state, committer)?;
     Ok((Arc::new(state), pending))
+}
+
+/// A broker whose store has no threads is simulated, and has none for its files either.
+fn config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
+    if store.config().background_threads {
+        ConfigFileWriter::start().map_err(BrokerStartError::Thread)
+    } else {
+        Ok(ConfigFileWriter::without_thread())
+    }
 }
 
 /// Replaces the state from the files by that of the log, if it has one.

@@ -63,7 +63,8 @@ impl StateLogService {
         configured.max(Duration::from_secs(bytes / EXPORT_BYTES_PER_SECOND))
     }
 
-    fn export(&self) {
+    /// Writes Apache's JSON files.
+    pub(crate) fn export(&self) {
         let metadata = &self.state.metadata;
         metadata.offsets.persist(&metadata.saver);
         self.state.schedule.persist_logged();

@@ -154,6 +154,7 @@ fn backup_path(path: &Path) -> PathBuf {
 pub struct ConfigFileWriter {
     shared: Arc<ConfigWriterShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    has_thread: bool,
 }
 
 #[derive(Debug, Default)]
@@ -177,6 +178,8 @@ impl std::fmt::Debug for ConfigFileContent {
 #[derive(Debug, Default)]
 struct ConfigWriterState {
     pending: BTreeMap<PathBuf, ConfigFileContent>,
+    /// The files whose last write has failed.
+    outages: BTreeMap<PathBuf, LogThrottle>,
     writing: bool,
     failed: bool,
     stopped: bool,
@@ -195,7 +198,18 @@ impl ConfigFileWriter {
         Ok(Self {
             shared,
             thread: Mutex::new(Some(thread)),
+            has_thread: true,
         })
+    }
+
+    /// A writer for simulations. Only [`Self::flush`] and [`Self::stop`] write, so dropping it
+    /// loses the requested files, as `kill -9` does.
+    pub fn without_thread() -> Self {
+        Self {
+            shared: Arc::default(),
+            thread: Mutex::new(None),
+            has_thread: false,
+        }
     }
 
     /// Requests that `path` is replaced by `text`. Call this under the lock of the encoded table,
@@ -226,7 +240,11 @@ impl ConfigFileWriter {
     pub fn flush(&self) -> bool {
         let mut state = self.shared.state.lock();
         while (state.writing || !state.pending.is_empty()) && !state.failed && !state.stopped {
-            self.shared.changed.wait(&mut state);
+            if self.has_thread {
+                self.shared.changed.wait(&mut state);
+            } else {
+                ConfigWriterShared::write_next(&mut state);
+            }
         }
         state.pending.is_empty()
     }
@@ -246,13 +264,14 @@ impl ConfigFileWriter {
 
 impl Drop for ConfigFileWriter {
     fn drop(&mut self) {
-        self.stop();
+        if self.has_thread {
+            self.stop();
+        }
     }
 }
 
 impl ConfigWriterShared {
     fn run(&self) {
-        let mut outages: BTreeMap<PathBuf, LogThrottle> = BTreeMap::new();
         let mut state = self.state.lock();
         loop {
             if state.stopped {
@@ -264,38 +283,46 @@ impl ConfigWriterShared {
                 }
                 continue;
             }
-            let Some((path, text)) = state.pending.pop_first() else {
+            if Self::write_next(&mut state) {
+                self.changed.notify_all();
+            } else {
                 self.changed.wait(&mut state);
-                continue;
-            };
-            state.writing = true;
-            let (text, result) = MutexGuard::unlocked(&mut state, || {
-                let text = match text {
-                    ConfigFileContent::Ready(text) => text,
-                    ConfigFileContent::Later(make) => make(),
-                };
-                let result = write(&path, &text);
-                (text, result)
-            });
-            state.writing = false;
-            if let Err(error) = result {
-                let outage = outages.entry(path.clone()).or_default();
-                if outage.record_failure(Instant::now(), &error.to_string()) {
-                    tracing::error!(
-                        "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
-                        path.display()
-                    );
-                }
-                state
-                    .pending
-                    .entry(path)
-                    .or_insert(ConfigFileContent::Ready(text));
-                state.failed = true;
-            } else if outages.remove(&path).is_some() {
-                tracing::info!("{} is written again", path.display());
             }
-            self.changed.notify_all();
         }
+    }
+
+    /// Writes one of the requested files. Returns false if there is none.
+    fn write_next(state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
+        let Some((path, text)) = state.pending.pop_first() else {
+            return false;
+        };
+        state.writing = true;
+        let (text, result) = MutexGuard::unlocked(state, || {
+            let text = match text {
+                ConfigFileContent::Ready(text) => text,
+                ConfigFileContent::Later(make) => make(),
+            };
+            let result = write(&path, &text);
+            (text, result)
+        });
+        state.writing = false;
+        if let Err(error) = result {
+            let outage = state.outages.entry(path.clone()).or_default();
+            if outage.record_failure(Instant::now(), &error.to_string()) {
+                tracing::error!(
+                    "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
+                    path.display()
+                );
+            }
+            state
+                .pending
+                .entry(path)
+                .or_insert(ConfigFileContent::Ready(text));
+            state.failed = true;
+        } else if state.outages.remove(&path).is_some() {
+            tracing::info!("{} is written again", path.display());
+        }
+        true
     }
 }
 

@@ -537,19 +537,19 @@ impl BrokerState {
         if is_reached() {
             return era == self.acks.epoch();
         }
-        let deadline = Instant::now() + INNER_PUT_TIMEOUT;
-        self.written.waiting.fetch_add(1, Ordering::SeqCst);
-        let mut guard = self.written.lock.lock();
-        while !is_reached()
-            && self.store.poisoned().is_none()
-            && self.acks.epoch() == era
-            && Instant::now() < deadline
-        {
-            let until = deadline.min(Instant::now() + interval);
-            self.written.moved.wait_until(&mut guard, until);
-        }
-        drop(guard);
-        self.written.waiting.fetch_sub(1, Ordering::SeqCst);
+        let is_done =
+            || is_reached() || self.store.poisoned().is_some() || self.acks.epoch() != era;
+        self.node.clock.wait(&is_done, &mut || {
+            let deadline = Instant::now() + INNER_PUT_TIMEOUT;
+            self.written.waiting.fetch_add(1, Ordering::SeqCst);
+            let mut guard = self.written.lock.lock();
+            while !is_done() && Instant::now() < deadline {
+                let until = deadline.min(Instant::now() + interval);
+                self.written.moved.wait_until(&mut guard, until);
+            }
+            drop(guard);
+            self.written.waiting.fetch_sub(1, Ordering::SeqCst);
+        });
         is_reached() && era == self.acks.epoch()
     }
 

@@ -163,37 +163,42 @@ impl CompactionService {
     }
 
     fn run(&self) {
-        loop {
-            let mut signal = self.signal.lock();
-            let wanted = loop {
-                if self.is_stopped() {
-                    return;
-                }
-                match signal.wanted.take() {
-                    Some(wanted) => break wanted,
-                    None => self.changed.wait(&mut signal),
-                }
-            };
-            drop(signal);
-            match self.release(wanted) {
-                Ok(released) => {
-                    self.signal.lock().released = released;
-                    self.state.store.delete_expired_now();
-                }
-                Err(CompactionError::Stopped) => return,
-                Err(error) => {
-                    tracing::warn!(
-                        error = error_chain(&error),
-                        "the oldest file of the commit log stays for now: it has the newest records of compacted topics"
-                    );
-                }
+        while !self.is_stopped() {
+            self.step(&|| self.wait_for_master());
+            let is_idle =
+                |signal: &mut CompactionSignal| signal.wanted.is_none() && !self.is_stopped();
+            self.changed.wait_while(&mut self.signal.lock(), is_idle);
+        }
+    }
+
+    /// Prepares the file that retention has asked for, if any. A slave calls `wait_for_master`
+    /// while it lacks its master's copies, and gives up when that returns false.
+    pub(crate) fn step(&self, wait_for_master: &dyn Fn() -> bool) {
+        let Some(wanted) = self.signal.lock().wanted.take() else {
+            return;
+        };
+        match self.release(wanted, wait_for_master) {
+            Ok(released) => {
+                self.signal.lock().released = released;
+                self.state.store.delete_expired_now();
+            }
+            Err(CompactionError::Stopped) => {}
+            Err(error) => {
+                tracing::warn!(
+                    error = error_chain(&error),
+                    "the oldest file of the commit log stays for now: it has the newest records of compacted topics"
+                );
             }
         }
     }
 
     /// Makes sure that each key with a record below the result has a newer one behind it, or is
     /// deleted. `wanted` is the least result.
-    fn release(&self, wanted: u64) -> Result<DeletableCommitLogRange, CompactionError> {
+    fn release(
+        &self,
+        wanted: u64,
+        wait_for_master: &dyn Fn() -> bool,
+    ) -> Result<DeletableCommitLogRange, CompactionError> {
         let BrokerState {
             store,
             metadata,
@@ -217,7 +222,7 @@ impl CompactionService {
         for topic in table.iter().filter(|topic| topic.is_compacted) {
             for queue_id in store.queues_of(topic.name()) {
                 let queue = store.queue(topic.name(), queue_id)?;
-                below = self.release_queue(&queue, wanted, below)?;
+                below = self.release_queue(&queue, wanted, below, wait_for_master)?;
             }
         }
         if !is_roomy {
@@ -239,6 +244,7 @@ impl CompactionService {
         queue: &Arc<ConsumeQueue>,
         wanted: u64,
         below: u64,
+        wait_for_master: &dyn Fn() -> bool,
     ) -> Result<u64, CompactionError> {
         let BrokerState { store, acks, .. } = &*self.state;
         let mut from = queue.min_offset();
@@ -267,7 +273,9 @@ impl CompactionService {
                 if free >= wanted {
                     return Ok(free);
                 }
-                self.wait_for_master()?;
+                if !wait_for_master() {
+                    return Err(CompactionError::Stopped);
+                }
             }
             match newest.next_part() {
                 Some(next) => from = next,
@@ -284,16 +292,13 @@ impl CompactionService {
         }
     }
 
-    fn wait_for_master(&self) -> Result<(), CompactionError> {
+    /// Returns false if the thread must end.
+    fn wait_for_master(&self) -> bool {
         let mut signal = self.signal.lock();
         if !self.is_stopped() {
             self.changed.wait_for(&mut signal, POLL_INTERVAL);
         }
-        if self.is_stopped() {
-            Err(CompactionError::Stopped)
-        } else {
-            Ok(())
-        }
+        !self.is_stopped()
     }
 
     /// Appends the records of the list again that have no newer one.

@@ -66,6 +66,14 @@ pub(crate) struct PopReviveService {
     worker: ServiceThread,
 }
 
+/// What the thread keeps between two calls of [`PopReviveService::step`].
+pub(crate) struct PopReviveWorkerState {
+    /// When this broker became master, and when the periodic work was last done.
+    since: Duration,
+    tidied: Duration,
+    progress: PopReviveProgress,
+}
+
 /// From where the leases must be read.
 #[derive(Default)]
 struct PopReviveProgress {
@@ -108,6 +116,36 @@ impl PopReviveService {
     }
 
     fn run(&self) {
+        let mut work = self.worker_state();
+        while !self.is_stopped() {
+            let Some((now, next)) = self.step(&mut work) else {
+                std::thread::park_timeout(RETRY_AFTER);
+                continue;
+            };
+            let most = match next {
+                i64::MAX => HOUSEKEEPING_INTERVAL,
+                _ => CLOCK_CHECK_INTERVAL,
+            };
+            if self.is_stopped() {
+                return;
+            }
+            self.state.leases.wait(now, most);
+        }
+    }
+
+    /// The state for the first [`Self::step`] of a master.
+    pub(crate) fn worker_state(&self) -> PopReviveWorkerState {
+        let now = self.state.node.clock.monotonic();
+        PopReviveWorkerState {
+            since: now,
+            tidied: now,
+            progress: PopReviveProgress::default(),
+        }
+    }
+
+    /// One round of the thread. Returns its time and when the next lease ends, or `None` if the
+    /// leases cannot be read yet.
+    pub(crate) fn step(&self, work: &mut PopReviveWorkerState) -> Option<(i64, i64)> {
         let BrokerState {
             node,
             store,
@@ -116,40 +154,28 @@ impl PopReviveService {
             ..
         } = &*self.state;
         let clock = &node.clock;
-        let since = clock.monotonic();
-        let (mut tidied, mut progress) = (since, PopReviveProgress::default());
-        while !self.is_stopped() {
-            if !leases.is_loaded() {
-                // First wait until everything that was received from the previous master is in its
-                // queues, and on disk. Otherwise a power cut could lose copies of messages whose
-                // offsets are committed soon.
-                let end = store.appended();
-                let is_complete = self.state.wait_written(end, acks.epoch())
-                    && store.wait_flushed(end, FLUSH_TIMEOUT);
-                if !is_complete || !self.read(&mut progress) {
-                    std::thread::park_timeout(RETRY_AFTER);
-                    continue;
-                }
+        if !leases.is_loaded() {
+            // First wait until everything that was received from the previous master is in its
+            // queues, and on disk. Otherwise a power cut could lose copies of messages whose
+            // offsets are committed soon.
+            let end = store.appended();
+            let is_complete = self.state.wait_written(end, acks.epoch())
+                && store.wait_flushed(end, FLUSH_TIMEOUT);
+            if !is_complete || !self.read(&mut work.progress) {
+                return None;
             }
-            if clock.monotonic().saturating_sub(tidied) >= HOUSEKEEPING_INTERVAL {
-                tidied = clock.monotonic();
-                self.housekeep(&mut progress);
-                checkpoints::finish(&self.state, &self.worker);
-                retries::migrate_retries(&self.state, since);
-            }
-            let now = clock.now_ms();
-            leases.set_alarm(i64::MAX);
-            let next = self.revive(now);
-            leases.schedule_expiry(next);
-            let most = match next {
-                i64::MAX => HOUSEKEEPING_INTERVAL,
-                _ => CLOCK_CHECK_INTERVAL,
-            };
-            if self.is_stopped() {
-                return;
-            }
-            leases.wait(now, most);
         }
+        if clock.monotonic().saturating_sub(work.tidied) >= HOUSEKEEPING_INTERVAL {
+            work.tidied = clock.monotonic();
+            self.housekeep(&mut work.progress);
+            checkpoints::finish(&self.state, &self.worker);
+            retries::migrate_retries(&self.state, work.since);
+        }
+        let now = clock.now_ms();
+        leases.set_alarm(i64::MAX);
+        let next = self.revive(now);
+        leases.schedule_expiry(next);
+        Some((now, next))
     }
 
     /// Restores the leases from the log. Returns false if that was interrupted.

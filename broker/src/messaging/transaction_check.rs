@@ -98,6 +98,13 @@ struct TransactionCheckImmunity {
 
 type CheckImmuneHalfMessages = HashMap<i64, TransactionCheckImmunity>;
 
+/// What the thread keeps between two calls of [`TransactionCheckService::step`].
+pub(crate) struct TransactionCheckWorkerState {
+    immune: CheckImmuneHalfMessages,
+    /// When producers were last asked, on the monotonic clock.
+    last_round: Duration,
+}
+
 impl TransactionCheckService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
@@ -127,45 +134,59 @@ impl TransactionCheckService {
     }
 
     fn run(&self) {
+        let table = &self.state.half_messages;
+        let mut work = self.worker_state();
+        while !self.is_stopped() {
+            match self.step(&mut work) {
+                Some(pause) => table.wait_invalidated(self.worker.stopped(), pause),
+                None => std::thread::park_timeout(RETRY_AFTER),
+            }
+        }
+    }
+
+    /// The state for the first [`Self::step`] of a master.
+    pub(crate) fn worker_state(&self) -> TransactionCheckWorkerState {
+        TransactionCheckWorkerState {
+            immune: CheckImmuneHalfMessages::new(),
+            last_round: self.state.node.clock.monotonic(),
+        }
+    }
+
+    /// One pass of the thread. Returns the pause until the next one, or `None` if the half messages
+    /// cannot be read yet.
+    pub(crate) fn step(&self, work: &mut TransactionCheckWorkerState) -> Option<Duration> {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
-        let mut immune = CheckImmuneHalfMessages::new();
-        let mut last_round = clock.monotonic();
-        while !self.is_stopped() {
-            if !self.state.state_log.is_writer() {
-                // A slave may have handed the open transactions to another master.
-                std::thread::park_timeout(RETRY_AFTER);
-                continue;
-            }
-            if !table.is_loaded() {
-                immune.clear();
-                // First wait until everything that was received from the previous master is in its
-                // queues.
-                let (store, acks) = (&self.state.store, &self.state.acks);
-                let is_complete = self.state.wait_written(store.appended(), acks.epoch());
-                if !is_complete || !self.read_queues() {
-                    std::thread::park_timeout(RETRY_AFTER);
-                    continue;
-                }
-            }
-            let interval = self.state.node.config().transaction_check_interval;
-            let next_round = last_round + Duration::from_millis(interval.unsigned_abs());
-            if clock.monotonic() >= next_round {
-                last_round = clock.monotonic();
-                if let Err(error) = self.check_round(&mut immune) {
-                    tracing::warn!(%error, "producers are asked for open transactions in the next round");
-                }
-            }
-            if let Some(position) = table.take_release_request()
-                && let Err(error) = self.release(position)
-            {
-                tracing::warn!(%error, "the oldest file of the commit log stays for now: it has open half messages");
-            }
-            self.advance();
-            let interval = Duration::from_millis(interval.unsigned_abs());
-            let rest = (last_round + interval).saturating_sub(clock.monotonic());
-            table.wait_invalidated(self.worker.stopped(), rest.min(ADVANCE_INTERVAL));
+        if !self.state.state_log.is_writer() {
+            // A slave may have handed the open transactions to another master.
+            return None;
         }
+        if !table.is_loaded() {
+            work.immune.clear();
+            // First wait until everything that was received from the previous master is in its
+            // queues.
+            let (store, acks) = (&self.state.store, &self.state.acks);
+            let is_complete = self.state.wait_written(store.appended(), acks.epoch());
+            if !is_complete || !self.read_queues() {
+                return None;
+            }
+        }
+        let interval = self.state.node.config().transaction_check_interval;
+        let interval = Duration::from_millis(interval.unsigned_abs());
+        if clock.monotonic() >= work.last_round + interval {
+            work.last_round = clock.monotonic();
+            if let Err(error) = self.check_round(&mut work.immune) {
+                tracing::warn!(%error, "producers are asked for open transactions in the next round");
+            }
+        }
+        if let Some(position) = table.take_release_request()
+            && let Err(error) = self.release(position)
+        {
+            tracing::warn!(%error, "the oldest file of the commit log stays for now: it has open half messages");
+        }
+        self.advance();
+        let rest = (work.last_round + interval).saturating_sub(clock.monotonic());
+        Some(rest.min(ADVANCE_INTERVAL))
     }
 
     /// Reads the states of the half messages from the two queues. Returns false if that was

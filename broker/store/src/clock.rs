@@ -26,6 +26,11 @@ pub trait Clock: Send + Sync + 'static {
         let hour = now.to_zoned(jiff::tz::TimeZone::system()).hour();
         u8::try_from(hour).unwrap_or(0)
     }
+    /// Calls `block`, which sleeps until other threads have made `is_done` true or its time is
+    /// over. A simulation has no other threads, and does their work here instead.
+    fn wait(&self, _is_done: &dyn Fn() -> bool, block: &mut dyn FnMut()) {
+        block();
+    }
 }
 
 /// The operating system's wall clock and monotonic clock.

@@ -101,6 +101,9 @@ pub struct StoreConfig {
     /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times
     /// from it.
     pub delay_levels_ms: Vec<i64>,
+    /// With false, the store starts no threads, and its owner does their work with
+    /// [`MessageStore::step`](crate::MessageStore::step). For simulations. Default: true.
+    pub background_threads: bool,
 }
 
 impl StoreConfig {
@@ -164,6 +167,7 @@ impl StoreConfig {
                 H,
                 2 * H,
             ],
+            background_threads: true,
         }
     }
 

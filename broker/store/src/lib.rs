@@ -64,6 +64,7 @@ pub use put::{
     AppendResult, AppendedRecord, DiskReservePriority, MessageArrival, PutMessage, TagsCode,
 };
 pub use recovery::checkpoint::{boot_id, is_same_boot};
+pub use store::background::StoreStep;
 pub use store::compaction::{CompactionScan, NewestRecordOfKey};
 pub use store::get::{
     GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter,

@@ -9,6 +9,7 @@
 //! Background threads sync the files and delete old ones. [`CommitLogWatermarks`] explains how far
 //! each step has come.
 
+pub(crate) mod background;
 pub(crate) mod cold_read;
 pub(crate) mod compaction;
 pub(crate) mod dynamic_config;
@@ -18,7 +19,6 @@ mod query;
 mod retention;
 
 mod append;
-mod background;
 mod open;
 mod raft_log;
 mod replication;
@@ -465,7 +465,9 @@ impl MessageStore {
             ring,
         });
         store.check_disk();
-        store.start_threads()?;
+        if store.config.background_threads {
+            store.start_threads()?;
+        }
         store.flush_wanted.request(&store.signals.flush);
         Ok(store)
     }
@@ -698,19 +700,24 @@ impl MessageStore {
     /// Waits until the log is synced up to `position`. Returns false if the store fails or the time
     /// is over.
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
-        let deadline = Instant::now() + timeout;
-        let mut guard = self.flush_done.0.lock();
-        while self.flushed() < position
-            && !self.poisoned.load(Ordering::Acquire)
-            && Instant::now() < deadline
-        {
-            // A sync covers only what is written, and another thread may still be writing.
-            self.flush_wanted.request(&self.signals.flush);
-            let retry = Instant::now() + FLUSH_REQUEST_INTERVAL;
-            self.flush_done
-                .1
-                .wait_until(&mut guard, deadline.min(retry));
-        }
+        let is_done = || {
+            let is_done = self.flushed() >= position || self.poisoned.load(Ordering::Acquire);
+            if !is_done {
+                // A sync covers only what is written, and another thread may still be writing.
+                self.flush_wanted.request(&self.signals.flush);
+            }
+            is_done
+        };
+        self.clock.wait(&is_done, &mut || {
+            let deadline = Instant::now() + timeout;
+            let mut guard = self.flush_done.0.lock();
+            while !is_done() && Instant::now() < deadline {
+                let retry = Instant::now() + FLUSH_REQUEST_INTERVAL;
+                self.flush_done
+                    .1
+                    .wait_until(&mut guard, deadline.min(retry));
+            }
+        });
         self.flushed() >= position
     }
 

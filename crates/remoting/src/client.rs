@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +70,15 @@ impl Default for ClientConfig {
 pub type ServerRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
+/// Answers the requests of a client that has no sockets, see [`RemotingClient::in_process`].
+pub type InProcessTransport = Box<
+    dyn Fn(
+            RemotingCommand,
+        ) -> Pin<Box<dyn Future<Output = Result<RemotingCommand, InvokeError>> + Send>>
+        + Send
+        + Sync,
+>;
+
 /// A client. It is cheap to clone, and clones share their connections. Dropping the last clone
 /// closes them.
 #[derive(Clone)]
@@ -83,6 +93,7 @@ struct RemotingClientInner {
     service: Arc<ClientCallbackService>,
     shared: Arc<SharedConnectionState>,
     tasks: TaskTracker,
+    transport: Option<InProcessTransport>,
 }
 
 impl Drop for RemotingClientInner {
@@ -131,6 +142,16 @@ impl Default for RemotingClient {
 impl RemotingClient {
     /// Creates a client; connections are opened on first use.
     pub fn new(config: ClientConfig) -> Self {
+        Self::with_transport(config, None)
+    }
+
+    /// A client for simulations. It gives each request of [`Self::invoke`] to `transport`, whatever
+    /// its address and time limit, and opens no connection.
+    pub fn in_process(transport: InProcessTransport) -> Self {
+        Self::with_transport(ClientConfig::default(), Some(transport))
+    }
+
+    fn with_transport(config: ClientConfig, transport: Option<InProcessTransport>) -> Self {
         Self {
             inner: Arc::new(RemotingClientInner {
                 config: Arc::new(config),
@@ -138,6 +159,7 @@ impl RemotingClient {
                 service: Arc::default(),
                 shared: Arc::default(),
                 tasks: TaskTracker::new(),
+                transport,
             }),
         }
     }
@@ -192,6 +214,9 @@ impl RemotingClient {
         timeout: Duration,
     ) -> Result<RemotingCommand, InvokeError> {
         command.serialize_type = self.inner.config.serialize_type;
+        if let Some(transport) = &self.inner.transport {
+            return transport(command).await;
+        }
         let call = async {
             let connection = self.connection(address).await?;
             connection.invoke(command, timeout).await
@@ -253,6 +278,9 @@ impl RemotingClient {
     }
 
     async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
+        if self.inner.transport.is_some() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         let config = &self.inner.config;
         let attempt = async {
             let mut last = None;

@@ -70,7 +70,7 @@ pub struct EscapeMessage<'a> {
 
 /// Why a batch was not delivered.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DueMessageDeliveryError {
+pub enum DueMessageDeliveryError {
     /// The log is busy and will accept messages again soon.
     #[error("{0}")]
     Busy(String),

@@ -137,6 +137,17 @@ struct ScheduleThreadSignal {
     stopped: bool,
 }
 
+/// What the thread keeps between two calls of [`ScheduleMessageService::step`].
+#[derive(Debug, Default)]
+pub struct ScheduleWorkerState {
+    /// While the clock is in a level's range, its first message is not due, or the level pauses
+    /// after a failure.
+    resting: BTreeMap<i32, Range<i64>>,
+    set_back: BTreeMap<i32, DelayLevelClockRollback>,
+    /// When the next checkpoint is taken, on the monotonic clock.
+    persist_at: Option<Duration>,
+}
+
 /// The next step for a level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DelayLevelNextStep {
@@ -397,53 +408,67 @@ impl ScheduleMessageService {
 
     fn run(&self, target: &DueMessageDestination) {
         tracing::debug!(levels = self.levels.max(), "delivering delayed messages");
-        // While the clock is in a level's range, its first message is not due, or the level pauses
-        // after a failure.
-        let mut resting: BTreeMap<i32, Range<i64>> = BTreeMap::new();
-        let mut set_back: BTreeMap<i32, DelayLevelClockRollback> = BTreeMap::new();
-        let mut persist_at = self.clock.monotonic() + self.persist_interval;
+        let mut work = ScheduleWorkerState::default();
         loop {
-            let now = self.clock.now_ms();
-            let mut again = false;
-            for level in 1..=self.levels.max() {
-                if resting
-                    .get(&level)
-                    .is_some_and(|range| range.contains(&now))
-                {
-                    continue;
-                }
-                resting.remove(&level);
-                match self.deliver_level(level, now, &mut set_back, target) {
-                    Ok(DelayLevelNextStep::Idle) => {}
-                    Ok(DelayLevelNextStep::At(at)) => {
-                        resting.insert(level, now..at);
-                    }
-                    Ok(DelayLevelNextStep::Again) => again = true,
-                    Err(failure) => {
-                        tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
-                        resting.insert(level, now..now + failure.retry_delay_ms());
-                    }
-                }
-            }
-            // Messages that were dropped have left no record.
-            self.delivery.note_progress(&self.delivery_progress());
-            let monotonic = self.clock.monotonic();
-            if monotonic >= persist_at && self.delivered.lock().checkpoint.is_none() {
-                self.take_checkpoint();
-                persist_at = monotonic + self.persist_interval;
-            }
-            let save_at = if self.save_checkpoint() {
-                self.store.request_flush();
-                Some(now + CHECKPOINT_POLL_MS)
-            } else {
-                let is_dirty = self.delivered.lock().dirty;
-                is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic)))
-            };
-            let next = resting.values().map(|range| range.end).chain(save_at).min();
+            let (again, next) = self.step(&mut work, target);
             if self.wait(again, next) {
                 return;
             }
         }
+    }
+
+    /// One round of the thread: delivers a batch of each level and saves the offsets. Returns
+    /// whether more messages may be due, and the time of the next round.
+    pub fn step(
+        &self,
+        work: &mut ScheduleWorkerState,
+        target: &DueMessageDestination,
+    ) -> (bool, Option<i64>) {
+        let ScheduleWorkerState {
+            resting,
+            set_back,
+            persist_at,
+        } = work;
+        let persist_at =
+            persist_at.get_or_insert_with(|| self.clock.monotonic() + self.persist_interval);
+        let now = self.clock.now_ms();
+        let mut again = false;
+        for level in 1..=self.levels.max() {
+            if resting
+                .get(&level)
+                .is_some_and(|range| range.contains(&now))
+            {
+                continue;
+            }
+            resting.remove(&level);
+            match self.deliver_level(level, now, set_back, target) {
+                Ok(DelayLevelNextStep::Idle) => {}
+                Ok(DelayLevelNextStep::At(at)) => {
+                    resting.insert(level, now..at);
+                }
+                Ok(DelayLevelNextStep::Again) => again = true,
+                Err(failure) => {
+                    tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
+                    resting.insert(level, now..now + failure.retry_delay_ms());
+                }
+            }
+        }
+        // Messages that were dropped have left no record.
+        self.delivery.note_progress(&self.delivery_progress());
+        let monotonic = self.clock.monotonic();
+        if monotonic >= *persist_at && self.delivered.lock().checkpoint.is_none() {
+            self.take_checkpoint();
+            *persist_at = monotonic + self.persist_interval;
+        }
+        let save_at = if self.save_checkpoint() {
+            self.store.request_flush();
+            Some(now + CHECKPOINT_POLL_MS)
+        } else {
+            let is_dirty = self.delivered.lock().dirty;
+            is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic)))
+        };
+        let next = resting.values().map(|range| range.end).chain(save_at).min();
+        (again, next)
     }
 
     /// Sleeps until `next`, until a delayed message arrives, or until the stop. Returns true for

@@ -161,9 +161,12 @@ impl PeerTimerProgress {
 
 /// The next step of the thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TimerThreadNextStep {
+pub enum TimerThreadNextStep {
+    /// It waits until it is woken.
     Idle,
+    /// It waits until this time at most.
     At(i64),
+    /// It goes on at once.
     Again,
 }
 
@@ -448,7 +451,7 @@ impl TimerMessageService {
             }
         };
         loop {
-            let stopped = match self.run_once(&mut work) {
+            let stopped = match self.step(&mut work) {
                 Ok(next) => self.wait(next),
                 Err(failure) => {
                     if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
@@ -502,7 +505,7 @@ impl TimerMessageService {
     }
 
     /// Continues where this broker or Apache's broker stopped.
-    fn open(&self) -> std::io::Result<TimerWorkerState> {
+    pub fn open(&self) -> std::io::Result<TimerWorkerState> {
         let power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
         let upstream = UpstreamTimerFiles::new(&self.root);
         let checkpoint = upstream.checkpoint()?;
@@ -577,7 +580,7 @@ impl TimerMessageService {
     }
 
     /// One step of all tasks of the thread.
-    fn run_once(
+    pub fn step(
         &self,
         work: &mut TimerWorkerState,
     ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
@@ -1202,8 +1205,8 @@ impl TimerCancellations {
     }
 }
 
-/// The state of the thread.
-struct TimerWorkerState {
+/// What the thread keeps between two calls of [`TimerMessageService::step`].
+pub struct TimerWorkerState {
     files: TimerProgressFiles,
     upstream: UpstreamTimerFiles,
     /// Includes delivered messages that are not visible yet.

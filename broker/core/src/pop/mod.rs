@@ -159,7 +159,8 @@ impl PopLeaseTableLoader {
     }
 }
 
-type PopLeasesByGroup = HashMap<Box<str>, HashMap<Box<str>, Arc<GroupTopicPopLeases>>>;
+/// Sorted, so that the same requests always lead to the same log.
+type PopLeasesByGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<GroupTopicPopLeases>>>;
 
 /// All leases of this broker.
 #[derive(Debug)]
@@ -229,7 +230,7 @@ impl PopLeaseTable {
     /// All groups and topics.
     pub fn all(&self) -> Vec<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
-        table.values().flat_map(HashMap::values).cloned().collect()
+        table.values().flat_map(BTreeMap::values).cloned().collect()
     }
 
     /// Removes the leases of a group on a topic if `is_done` allows it. The committed offsets then
@@ -283,7 +284,7 @@ impl PopLeaseTable {
         self.known.send_replace(false);
         self.unclaimed.lock().clear();
         let table = std::mem::take(&mut *self.table.write());
-        for consumption in table.values().flat_map(HashMap::values) {
+        for consumption in table.values().flat_map(BTreeMap::values) {
             consumption.book.lock().closed = true;
         }
         self.wake_reviver();
@@ -326,7 +327,7 @@ impl PopLeaseTable {
         }
         // A pop that came before may have made an entry.
         let before = std::mem::replace(&mut *self.table.write(), table);
-        for consumption in before.values().flat_map(HashMap::values) {
+        for consumption in before.values().flat_map(BTreeMap::values) {
             consumption.book.lock().closed = true;
         }
         *self.unclaimed.lock() = unclaimed;

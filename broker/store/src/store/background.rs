@@ -2,7 +2,41 @@
 
 use super::*;
 
+/// A piece of the background threads' work, see [`MessageStore::step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreStep {
+    /// Syncs the log if somebody has asked for that.
+    RequestedFlush,
+    /// Syncs the log, as when its interval is over.
+    Flush,
+    /// Writes queues and index to their files.
+    Dispatch,
+    /// The same, and syncs them.
+    SyncQueues,
+    /// Checks the disk and deletes old files.
+    Clean,
+}
+
 impl MessageStore {
+    /// Does a piece of background work now, whatever time it is. For a store without
+    /// [`StoreConfig::background_threads`], whose owner chooses the order of this work.
+    pub fn step(&self, step: StoreStep) {
+        match step {
+            StoreStep::RequestedFlush if !self.flush_wanted.take() => {}
+            StoreStep::RequestedFlush | StoreStep::Flush => self.flush_all_written(),
+            StoreStep::Dispatch => self.dispatch_round(),
+            StoreStep::SyncQueues => {
+                if let Err(error) = self.save_offsets(true) {
+                    self.background_failed(error);
+                }
+            }
+            StoreStep::Clean => {
+                *self.last_clean.lock() = None;
+                self.clean_round();
+            }
+        }
+    }
+
     /// Syncs the log when enough bytes are waiting, or when `flushCommitLogThoroughInterval` is
     /// over (upstream `FlushRealTimeService`).
     pub(super) fn flush_round(&self) {
@@ -111,7 +145,8 @@ impl MessageStore {
     pub(super) fn save_offsets(&self, last: bool) -> Result<(), StoreError> {
         let mut state = self.checkpoint.lock();
         let since_sync = self.confirm_offset().saturating_sub(state.synced_dispatch);
-        let due = last || state.last_sync.elapsed() >= SYNC_INTERVAL || since_sync >= OFFSETS_BYTES;
+        let is_time = self.config.background_threads && state.last_sync.elapsed() >= SYNC_INTERVAL;
+        let due = last || is_time || since_sync >= OFFSETS_BYTES;
         let ends = due.then(|| self.queues.ends());
         let (dispatched, last_phy, timestamp) = {
             let writer = self.writer.lock();
