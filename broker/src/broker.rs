@@ -587,7 +587,7 @@ pub(crate) fn listen_to_store(
         let (Some(state), Some(compaction)) = (weak.upgrade(), compaction.upgrade()) else {
             return false;
         };
-        !state.schedule.has_pending_in(&log)
+        state.schedule.can_release(log.end)
             && state.timers.can_release(log.clone())
             && transaction_check::can_release(&state, &log)
             && compaction.can_release(&log)
@@ -706,7 +706,11 @@ pub(crate) fn build(
         delivery(),
         Arc::clone(&saver),
         raw.flush_delay_offset_interval.into(),
-    )?;
+    )?
+    .with_timers(
+        raw.timer_wheel_enable
+            .then_some(raw.timer_precision_ms.into()),
+    );
     let timers = TimerMessageService::new(
         settings.root.clone(),
         TimerSettings {

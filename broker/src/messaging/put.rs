@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
+use broker_core::delay::timers::TIMER_PROPERTY_BYTES;
 use broker_core::metadata::topic::{
     AutoCreateTopicParams, MAX_TOPIC_BYTES, SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable,
     perm,
@@ -30,9 +31,7 @@ use super::properties::{
     MessagePropertyScanCache, ScannedMessageProperties, close_properties, remove_properties, scan,
     strip_broker_properties, tags_code,
 };
-use super::timers::{
-    DeliveryTimeLimits, KEPT_PROPERTY_BYTES, RecallHandle, TIMER_PROPERTIES, out_ms, set_target,
-};
+use super::timers::{DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target};
 use super::transactions;
 use crate::request_error::RequestError;
 
@@ -271,7 +270,7 @@ impl<'a> MessageAppender<'a> {
             seen = scan(properties);
         }
         properties.extend_from_slice(&self.broker.node.added_properties());
-        let kept = slot.map_or(0, |_| KEPT_PROPERTY_BYTES);
+        let kept = slot.map_or(0, |_| TIMER_PROPERTY_BYTES);
         if properties.len() + kept > MAX_PROPERTIES_BYTES {
             return Err(self.illegal());
         }

@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use broker_core::BrokerState;
+use broker_core::delay::timers::timer_slot;
 use config::broker::BrokerConfig;
 use protocol::message::{find_property, set_property};
 use store::{TIMER_DEL_UNIQKEY, TIMER_OUT_MS};
@@ -10,8 +11,6 @@ use store::{TIMER_DEL_UNIQKEY, TIMER_OUT_MS};
 /// The properties for the delivery time, in the order in which upstream checks them.
 pub(super) const TIMER_PROPERTIES: &[&str] =
     &["TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS"];
-/// Space for properties that are added when the message is copied or delivered.
-pub(super) const KEPT_PROPERTY_BYTES: usize = 256;
 
 /// The settings for delivery times.
 #[derive(Debug, Clone, Copy)]
@@ -35,8 +34,7 @@ impl DeliveryTimeLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IllegalDeliveryTime;
 
-/// The time of the message's slot (`TIMER_OUT_MS`), None if it is delivered at once. A slot is
-/// delivered when the next one begins, so no message is early (upstream
+/// The time of the message's slot (`TIMER_OUT_MS`), None if it is delivered at once (upstream
 /// `HookUtils.transformTimerMessage`).
 pub(crate) fn out_ms(
     properties: &[u8],
@@ -71,9 +69,7 @@ pub(crate) fn out_ms(
     if deliver_at - now > rules.max_delay_ms {
         return Err(IllegalDeliveryTime);
     }
-    Ok(Some(
-        (deliver_at - 1).div_euclid(rules.precision_ms) * rules.precision_ms,
-    ))
+    Ok(Some(timer_slot(deliver_at, rules.precision_ms)))
 }
 
 /// Adds the properties for the delivery to the real topic.

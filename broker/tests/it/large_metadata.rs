@@ -190,8 +190,8 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
     })
     .await;
     assert_eq!(
-        slave.state.metadata.topics.table().version(),
-        master.state.metadata.topics.table().version()
+        slave.state.metadata.topics.rows().len(),
+        master.state.metadata.topics.rows().len()
     );
     assert!(slave.state.metadata.topics.get(&name(MANY - 1)).is_some());
     for n in [0, MANY / 2, MANY - 1] {

@@ -1,11 +1,12 @@
-//! Offsets, progress and deletions follow from the log alone: on a slave, and on a volume that has
-//! nothing else.
+//! Topics, groups, offsets, progress and deletions follow from the log alone: on a slave, and on a
+//! volume that has nothing else.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::config::broker::BrokerRole;
 use broker::{Broker, BrokerSettings};
 use broker_core::metadata::topic::STATE_TOPIC;
 use harness::{
@@ -15,7 +16,8 @@ use protocol::{request_code as code, response_code};
 use store::{PutMessage, TagsCode};
 use tempfile::TempDir;
 
-use crate::ha::support::{SEGMENT, has_slave, level, master, points_at, slave};
+use crate::ha::support::{SEGMENT, config, has_slave, level, master, points_at, slave};
+use crate::support::TestClient;
 
 /// Creates the topic "T" and the group "G", sends messages, and commits the offset behind them.
 async fn consume(client: &RecordingClient, messages: i64) {
@@ -59,19 +61,12 @@ fn end(broker: &Broker) -> i64 {
     broker.state.store.max_offset("T", 0)
 }
 
-/// Stops the broker, and removes all that a backup of its log and topics would not bring back.
+/// Stops the broker, and removes everything but its log.
 async fn keep_only_the_log(broker: TestBroker) -> TempDir {
     let directory = broker.stop().await;
     let store = directory.path().join("store");
-    for name in ["consumequeue", "index", "timers"] {
+    for name in ["consumequeue", "index", "timers", "config"] {
         fs::remove_dir_all(store.join(name)).unwrap();
-    }
-    for file in fs::read_dir(store.join("config")).unwrap() {
-        let file = file.unwrap();
-        if !["topics.json", "subscriptionGroup.json"].contains(&file.file_name().to_str().unwrap())
-        {
-            fs::remove_file(file.path()).unwrap();
-        }
     }
     directory
 }
@@ -197,9 +192,11 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
     delete_and_create(&first.admin).await;
     let directory = keep_only_the_log(first).await;
     let file = directory.path().join("store/config/consumerOffset.json");
+    fs::create_dir(file.parent().unwrap()).unwrap();
     fs::write(file, r#"{"offsetTable":{}}"#).unwrap();
 
     let second = TestBroker::builder().directory(directory).start().await;
+    second.admin.create_topic("T", 1).await;
     assert_eq!(end(&second.broker), 0);
     let found = second.admin.call(code::QUERY_MESSAGE, &by_key).await;
     assert_eq!(found.code, response_code::QUERY_NOT_FOUND);
@@ -350,4 +347,131 @@ async fn a_recall_succeeds_only_if_the_slave_of_a_synchronous_master_has_it() {
         response_code::SLAVE_NOT_AVAILABLE
     );
     master.shutdown().await;
+}
+
+fn queues(broker: &Broker, topic: &str) -> Option<i32> {
+    let topic = broker.state.metadata.topics.get(topic)?;
+    Some(topic.config.read_queue_nums)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_slave_has_every_change_of_topics_and_groups_that_was_acknowledged() {
+    let directory = tempfile::tempdir().unwrap();
+    let (first, copy) = pair(directory.path(), "SYNC_MASTER").await;
+    let client = RecordingClient::of(&first);
+    let is_copied = || {
+        let end = first.state.state_log.flush_metadata().unwrap();
+        assert!(end > 0 && first.state.replicas.replicated_position() >= end);
+    };
+    for (topic, queues) in [("T", 8), ("Gone", 1), ("T", 2)] {
+        client.create_topic(topic, queues).await;
+        is_copied();
+    }
+    client.create_group("G").await;
+    is_copied();
+    client.produce("MadeBySend", 0, "m", "").await;
+    is_copied();
+    let fields = [("topic", "Gone")];
+    client.ok(code::DELETE_TOPIC_IN_BROKER, &fields).await;
+    copy.shutdown().await;
+    first.shutdown().await;
+
+    let volume = directory.path().join("slave1");
+    fs::remove_dir_all(volume.join("config")).unwrap();
+    let promoted = start_broker(config(&volume)).await;
+    let found = ["T", "Gone", "MadeBySend"].map(|topic| queues(&promoted, topic));
+    assert_eq!(found, [Some(2), None, queues(&first, "MadeBySend")]);
+    assert!(promoted.state.metadata.groups.find("G").is_some());
+    promoted.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_replaces_an_older_file_of_topics_but_not_one_that_was_edited() {
+    let first = TestBroker::start().await;
+    consume(&first.admin, 5).await;
+    let root = first.broker.state.node.settings.root.clone();
+    let file = root.join("config/topics.json");
+    let older = fs::read_to_string(&file).unwrap();
+    first.admin.create_topic("T", 3).await;
+    let mut directory = first.stop().await;
+    let edited = older.replace("\"readQueueNums\": 1,", "\"readQueueNums\": 2,");
+    for (text, expected) in [(older, 3), (edited, 2)] {
+        fs::write(&file, text).unwrap();
+        fs::remove_file(root.join("config/consumerOffset.json")).unwrap();
+        for _ in 0..2 {
+            let broker = TestBroker::builder().directory(directory).start().await;
+            let found = (queues(&broker.broker, "T"), offset(&broker.broker));
+            assert_eq!(found, (Some(expected), Some(5)));
+            directory = broker.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
+    const MESSAGES: i64 = 5;
+    for delay in ["DELAY\u{1}17\u{2}", "TIMER_DELAY_SEC\u{1}3600\u{2}"] {
+        let clock = Arc::new(AdjustableClock::default());
+        let start = || TestBroker::builder().clock(Arc::clone(&clock));
+        let first = start().start().await;
+        first.admin.create_topic("T", 1).await;
+        for n in 0..MESSAGES {
+            first.admin.produce("T", 0, &n.to_string(), delay).await;
+        }
+        // All are due at the next start.
+        let directory = first.stop().await;
+        clock.set_forward(Duration::from_hours(2));
+        let second = start().directory(directory).start().await;
+        eventually("all are due", async || end(&second.broker) == MESSAGES).await;
+        let state = Arc::clone(&second.broker.state);
+        let cut = state.store.query_consume_queue("T", 0, 2, 1)[0].0;
+        let directory = keep_only_the_log(second).await;
+        let mut copy = state.node.settings.raw.clone();
+        (copy.broker_role, copy.broker_id) = (BrokerRole::Slave, 1);
+        let copy = start_broker(copy).await;
+        copy.state.store.truncate_to(cut.unsigned_abs()).unwrap();
+        copy.shutdown().await;
+
+        let third = start().directory(directory).start().await;
+        let state = &third.broker.state;
+        eventually("nothing waits", async || {
+            let by_level: i64 = state.schedule.waiting().iter().map(|l| l.messages).sum();
+            by_level == 0 && state.timers.undelivered() == Some(0) && end(&third.broker) >= MESSAGES
+        })
+        .await;
+        let bodies = TestClient::of(&third.broker).bodies(0).await;
+        assert_eq!(bodies, ["0", "1", "2", "3", "4"], "{delay}");
+        third.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_of_a_delay_level_outlives_its_file_and_is_not_early() {
+    let clock = Arc::new(AdjustableClock::default());
+    let broker = TestBroker::builder().clock(Arc::clone(&clock));
+    let broker = broker.start().await;
+    let state = &broker.broker.state;
+    state.update_config(|config| config.file_reserved_time = 0);
+    let (store, client) = (&state.store, &broker.admin);
+    client.create_topic("T", 1).await;
+    client.produce("T", 0, "late", "DELAY\u{1}18\u{2}").await;
+    let filler = "x".repeat(60_000);
+    while store.written() < 2 * store.segment_size() {
+        client.produce("filler", 0, &filler, "").await;
+    }
+    eventually("its file is deleted", async || {
+        store.delete_expired_now();
+        store.min_phy_offset() > 0
+    })
+    .await;
+    clock.set_forward(Duration::from_hours(1));
+    client
+        .produce("T", 0, "early", "TIMER_DELAY_MS\u{1}1\u{2}")
+        .await;
+    eventually("the other one", async || end(&broker.broker) > 0).await;
+    clock.set_forward(Duration::from_hours(3));
+    eventually("it is due", async || end(&broker.broker) == 2).await;
+    let bodies = TestClient::of(&broker.broker).bodies(0).await;
+    assert_eq!(bodies, ["early", "late"]);
+    broker.stop().await;
 }

@@ -88,9 +88,7 @@ async fn topics_whose_settings_were_lost_are_known_at_the_start() {
     send(&TestClient::of(&broker), "", b"a").await;
     assert_eq!(broker.state.topics_without_settings(), [""; 0]);
     broker.shutdown().await;
-    for file in ["topics.json", "topics.json.bak"] {
-        write_config(directory.path(), file, "");
-    }
+    write_config(directory.path(), "topics.json", "{}");
     let broker = start_broker(small_config(directory.path())).await;
     assert_eq!(broker.state.topics_without_settings(), ["T"]);
     broker.shutdown().await;

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use ::config::key::Redacted;
 use admin::AdminClient;
 use broker::{Broker, BrokerConfig};
-use config::key::Redacted;
 use harness::{eventually, pull_request, send_request, small_config, start_broker};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, request_code as code, response_code};
 
 use crate::accounts::{client, create};
-use crate::ha::support::{master, points_at, slave};
+use crate::ha::support::{bytes, config, has_slave, master, points_at, slave};
 use crate::support::{TestClient, metric};
 
 fn secured(config: BrokerConfig) -> BrokerConfig {
@@ -190,4 +190,45 @@ async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
     assert!(of(&first, "two"));
     second.shutdown().await;
     first.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
+    let directory = tempfile::tempdir().unwrap();
+    let dir: &Path = directory.path();
+    let first = start_broker(secured(master(dir, "SYNC_MASTER"))).await;
+    let (root, at) = admin(&first, "root", "first");
+    for name in ["revoked", "changed"] {
+        root.create_user(&at, &user(name, "old-password"))
+            .await
+            .unwrap();
+    }
+    let mut once = secured(slave(dir, 1));
+    once.slave_sync_interval_ms = 600_000;
+    let second = start_broker(once).await;
+    points_at(&second, &first);
+    eventually("the slave has the users", async || {
+        has_slave(&first) && second.state.metadata.users.find("revoked").is_some()
+    })
+    .await;
+    root.delete_user(&at, "revoked").await.unwrap();
+    let changed = user("changed", "new-password");
+    root.update_user(&at, &changed).await.unwrap();
+    let log = String::from_utf8_lossy(&bytes(&second, 0)).into_owned();
+    assert!(!log.contains("-password") && !log.contains("revoked"));
+    second.shutdown().await;
+    first.shutdown().await;
+
+    let users = first.state.metadata.users.rows();
+    assert_eq!(users.len(), 1);
+    // With other credentials the log cannot be read, and the file counts.
+    for secret in ["inner", "rotated", "inner"] {
+        let mut promoted = secured(config(&dir.join("slave1")));
+        promoted.inner_client_authentication_credentials = Redacted(format!(
+            r#"{{"accessKey":"brokers","secretKey":"{secret}"}}"#
+        ));
+        let promoted = start_broker(promoted).await;
+        assert_eq!(promoted.state.metadata.users.rows(), users, "{secret}");
+        promoted.shutdown().await;
+    }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use protocol::message::{MessageRecordView, property, remove_property, tags_code};
+use protocol::message::{MessageRecordView, property, remove_property, set_property, tags_code};
 use store::{ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage, TagsCode};
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
@@ -130,6 +130,25 @@ pub(super) struct DueMessage<'a> {
 }
 
 impl<'a> DueMessage<'a> {
+    /// The same message of a delay level, to wait as a timer message with this `TIMER_OUT_MS`.
+    pub(super) fn into_timer_message(mut self, slot_ms: i64) -> Self {
+        let properties = self.properties.to_mut();
+        // Apache's broker would delay it again. A retry may have the others from its first wait.
+        for name in ["DELAY", store::TIMER_ROLLED_FROM, store::TIMER_DEL_UNIQKEY] {
+            remove_property(properties, name);
+        }
+        set_property(
+            properties,
+            store::TIMER_OUT_MS,
+            slot_ms.to_string().as_bytes(),
+        );
+        Self {
+            topic: store::TIMER_TOPIC,
+            queue_id: 0,
+            ..self
+        }
+    }
+
     fn outgoing(&self) -> EscapeMessage<'a> {
         let mut properties = self.properties.to_vec();
         for name in DELAY_PROPERTIES {

@@ -8,6 +8,9 @@
 //!
 //! Only a master delivers, or a slave that acts for its master ([`DueMessageDestination`]).
 //!
+//! A level is a queue, so its messages cannot be copied to the end of the log. When their segment
+//! must be deleted before they are due, they become timer messages.
+//!
 //! Each batch is appended together with the offset behind it ([`crate::state_log`]), from which the
 //! next master continues. `config/delayOffset.json` is for Apache's broker, and for a state that
 //! does not follow from the log. It gets only offsets whose messages are on disk.
@@ -16,17 +19,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
-use protocol::message::MessageRecordView;
-use store::{Clock, MessageArrival, MessageStore};
+use protocol::message::{MAX_PROPERTIES, MessageRecordView};
+use store::{Clock, DiskReservePriority, MessageArrival, MessageStore};
 
 use super::delivery::{
     BATCH_MESSAGES, DueMessageDeliverer, DueMessageDeliveryError, DueMessageDestination, batch_len,
 };
+use super::timers::{TIMER_PROPERTY_BYTES, timer_slot};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
@@ -39,9 +44,9 @@ const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
 /// Smaller differences are not corrected. A message may be slightly newer than the last reading of
 /// the clock.
 const SMALL_STEP_MS: i64 = 1_000;
-/// How long a stop waits until delivered messages are on disk. After that, the older offsets are
-/// kept.
-const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stop or retention waits until delivered messages are on disk. After that, the older
+/// offsets or the segment are kept.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval in which a checkpoint that waits for the log is looked at.
 const CHECKPOINT_POLL_MS: i64 = 50;
 
@@ -103,6 +108,10 @@ pub struct ScheduleMessageService {
     path: PathBuf,
     persist_interval: Duration,
     levels: DelayLevels,
+    /// `timerPrecisionMs`; `None` if there are no timer messages.
+    timer_precision_ms: Option<i64>,
+    /// Messages below this position become timer messages.
+    expiring_until: AtomicU64,
     delivered: Mutex<DelayLevelProgress>,
     signal: Mutex<ScheduleThreadSignal>,
     changed: Condvar,
@@ -146,6 +155,16 @@ pub struct ScheduleWorkerState {
     set_back: BTreeMap<i32, DelayLevelClockRollback>,
     /// When the next checkpoint is taken, on the monotonic clock.
     persist_at: Option<Duration>,
+    /// [`ScheduleMessageService::expiring_until`] in the last round.
+    expiring_until: u64,
+}
+
+/// A message that leaves its level.
+struct DelayedMessageRef {
+    /// Its position in the log and its size.
+    place: (u64, u32),
+    /// `TIMER_OUT_MS`, if it is not due yet.
+    timer_slot: Option<i64>,
 }
 
 /// The next step for a level.
@@ -189,6 +208,8 @@ impl ScheduleMessageService {
             path,
             persist_interval: Duration::from_millis(persist_interval_ms.unsigned_abs()),
             levels,
+            timer_precision_ms: None,
+            expiring_until: AtomicU64::new(0),
             delivered: Mutex::new(DelayLevelProgress {
                 readable: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
@@ -199,6 +220,15 @@ impl ScheduleMessageService {
             changed: Condvar::new(),
             thread: Mutex::new(None),
         })
+    }
+
+    /// Lets messages become timer messages with this `timerPrecisionMs`. Otherwise they keep their
+    /// segment until they are due.
+    pub fn with_timers(self, precision_ms: Option<i64>) -> Self {
+        Self {
+            timer_precision_ms: precision_ms,
+            ..self
+        }
     }
 
     /// Moves offsets that are outside of their queues back into them. This happens if the log was
@@ -256,7 +286,7 @@ impl ScheduleMessageService {
             tracing::error!("the thread of the delay levels panicked");
         }
         let end = self.delivered.lock().end;
-        if self.store.flushed() >= end || self.store.wait_flushed(end, STOP_FLUSH_TIMEOUT) {
+        if self.store.flushed() >= end || self.store.wait_flushed(end, FLUSH_TIMEOUT) {
             self.take_checkpoint();
             self.save_checkpoint();
         }
@@ -268,23 +298,60 @@ impl ScheduleMessageService {
             .iter()
             .any(|arrival| arrival.queue.topic() == SCHEDULE_TOPIC)
         {
-            self.signal.lock().arrived = true;
-            self.changed.notify_all();
+            self.wake();
         }
     }
 
-    /// Whether this part of the log contains a message that is still to be delivered.
-    pub fn has_pending_in(&self, log: &Range<u64>) -> bool {
-        let readable = self.delivered.lock().readable.clone();
-        (1..=self.levels.max()).any(|level| {
-            let offset = readable.get(&level).copied().unwrap_or(0);
-            let queue_id = queue_of_level(level);
-            let next = self
-                .store
-                .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, 1);
-            next.first()
-                .is_some_and(|(position, ..)| log.contains(&position.unsigned_abs()))
-        })
+    fn wake(&self) {
+        self.signal.lock().arrived = true;
+        self.changed.notify_all();
+    }
+
+    /// Whether retention may delete the oldest part of the log, which ends here: its messages are
+    /// delivered, and these copies are on disk. If not, the thread is asked to move them. Blocks.
+    pub fn can_release(&self, log_end: u64) -> bool {
+        let (readable, end) = {
+            let mut delivered = self.delivered.lock();
+            delivered.mark_visible(self.store.confirm_offset());
+            (delivered.readable.clone(), delivered.end)
+        };
+        let bytes: usize = (1..=self.levels.max())
+            .map(|level| {
+                let offset = readable.get(&level).copied().unwrap_or(0);
+                self.pending_bytes(level, offset, log_end)
+            })
+            .sum();
+        if bytes == 0 {
+            return self.store.wait_flushed(end, FLUSH_TIMEOUT);
+        }
+        // A part of the copies would free nothing, and take the room that consumers need.
+        let priority = DiskReservePriority::Essential;
+        if self.store.check_writable(priority, || bytes).is_ok() {
+            self.expiring_until.store(log_end, Ordering::Relaxed);
+            self.wake();
+        }
+        false
+    }
+
+    /// Size of the messages of a level from this offset on that lie below `log_end`.
+    fn pending_bytes(&self, level: i32, offset: i64, log_end: u64) -> usize {
+        let queue_id = queue_of_level(level);
+        let mut offset = offset.max(self.store.min_offset(SCHEDULE_TOPIC, queue_id));
+        let mut bytes = 0;
+        loop {
+            let store = &self.store;
+            let mut units =
+                store.query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
+            units.retain(|(position, ..)| position.unsigned_abs() < log_end);
+            if units.is_empty() {
+                return bytes;
+            }
+            let sizes = units
+                .iter()
+                .map(|(_, size, _)| size.unsigned_abs() as usize);
+            bytes += sizes.sum::<usize>();
+            offset += units.len() as i64;
+        }
     }
 
     pub fn levels(&self) -> &DelayLevels {
@@ -428,7 +495,12 @@ impl ScheduleMessageService {
             resting,
             set_back,
             persist_at,
+            expiring_until,
         } = work;
+        let expiring = self.expiring_until.load(Ordering::Relaxed);
+        if std::mem::replace(expiring_until, expiring) != expiring {
+            resting.clear();
+        }
         let persist_at =
             persist_at.get_or_insert_with(|| self.clock.monotonic() + self.persist_interval);
         let now = self.clock.now_ms();
@@ -516,7 +588,7 @@ impl ScheduleMessageService {
         let units =
             self.store
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
-        let mut due: Vec<(u64, u32)> = Vec::new();
+        let mut due: Vec<DelayedMessageRef> = Vec::new();
         let mut next = if units.is_empty() {
             DelayLevelNextStep::Idle
         } else {
@@ -525,22 +597,26 @@ impl ScheduleMessageService {
         for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
             let due_at =
                 self.correct_deliver_timestamp(level, (at, range.1), due_at, now, set_back);
-            if due_at > now {
+            let place = (phy_offset.unsigned_abs(), size.unsigned_abs());
+            let is_early = due_at > now;
+            let is_own_log = matches!(target, DueMessageDestination::OwnLog);
+            let timer_slot = (is_early && is_own_log).then(|| self.timer_slot(place.0, due_at));
+            let timer_slot = timer_slot.flatten();
+            if is_early && timer_slot.is_none() {
                 next = DelayLevelNextStep::At(due_at);
                 break;
             }
-            let place = (phy_offset.unsigned_abs(), size.unsigned_abs());
             if !self.store.is_visible(place.0, place.1) {
                 // It is in its queue, but not visible yet. Its arrival will wake this thread.
                 next = DelayLevelNextStep::Idle;
                 break;
             }
-            due.push(place);
+            due.push(DelayedMessageRef { place, timer_slot });
         }
         if due.is_empty() {
             return Ok(next);
         }
-        let fit = batch_len(due.iter().map(|(_, size)| *size));
+        let fit = batch_len(due.iter().map(|message| message.place.1));
         if fit < due.len() {
             due.truncate(fit);
             next = DelayLevelNextStep::Again;
@@ -554,6 +630,18 @@ impl ScheduleMessageService {
         } else {
             DelayLevelNextStep::Again
         })
+    }
+
+    /// The slot of the message at this position, if it must and can become a timer message.
+    fn timer_slot(&self, position: u64, due_at: i64) -> Option<i64> {
+        let precision_ms = self.timer_precision_ms?;
+        if position >= self.expiring_until.load(Ordering::Relaxed) {
+            return None;
+        }
+        let bytes = self.store.record_at(position)?;
+        let properties = MessageRecordView::parse(&bytes).ok()?.properties;
+        (properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES)
+            .then(|| timer_slot(due_at, precision_ms))
     }
 
     /// If a message is due later than its whole delay from now, the clock was set back. Upstream's
@@ -584,20 +672,28 @@ impl ScheduleMessageService {
     /// Delivers the messages to their real topics. Returns the end of the last one.
     fn deliver(
         &self,
-        places: &[(u64, u32)],
+        messages: &[DelayedMessageRef],
         progress: &DeliveryProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let mut bytes = Vec::new();
-        let records = self.store.read_records(places, &mut bytes);
+        let places: Vec<_> = messages.iter().map(|message| message.place).collect();
+        let records = self.store.read_records(&places, &mut bytes);
         let mut due = Vec::with_capacity(records.len());
-        for (record, (position, _)) in records.into_iter().zip(places) {
+        for (record, message) in records.into_iter().zip(messages) {
             let Some(record) = record else {
+                let position = message.place.0;
                 tracing::warn!(position, "a delayed message is no longer in the log");
                 continue;
             };
             match MessageRecordView::parse(&bytes[record]) {
-                Ok(record) => due.extend(self.delivery.restore(record, record.properties.into())),
+                Ok(record) => {
+                    let restored = self.delivery.restore(record, record.properties.into());
+                    due.extend(restored.map(|restored| match message.timer_slot {
+                        Some(slot_ms) => restored.into_timer_message(slot_ms),
+                        None => restored,
+                    }));
+                }
                 Err(error) => {
                     tracing::error!(%error, "a delayed message cannot be read; dropped");
                 }

@@ -50,6 +50,14 @@ const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// delivered.
 const TIMER_ENQUEUE_MS: &str = "TIMER_ENQUEUE_MS";
 const TIMER_DEQUEUE_MS: &str = "TIMER_DEQUEUE_MS";
+/// Space for properties that are added when a timer message is copied or delivered.
+pub const TIMER_PROPERTY_BYTES: usize = 256;
+
+/// The slot (`TIMER_OUT_MS`) of a message that is due at this time. A slot is delivered when the
+/// next one begins, so no message is early.
+pub fn timer_slot(due_ms: i64, precision_ms: i64) -> i64 {
+    (due_ms - 1).div_euclid(precision_ms) * precision_ms
+}
 
 /// The settings of timer messages. The names of the keys are those of `broker.conf`.
 #[derive(Debug, Clone, Copy)]

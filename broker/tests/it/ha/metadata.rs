@@ -99,11 +99,11 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
         assert_eq!(to.call(command).await.code, response_code::SUCCESS);
     }
     eventually("topics", async || {
-        b.state.metadata.topics.table().version() == a.state.metadata.topics.table().version()
+        b.state.metadata.topics.rows() == a.state.metadata.topics.rows()
     })
     .await;
     eventually("groups", async || {
-        b.state.metadata.groups.wrapper() == a.state.metadata.groups.wrapper()
+        b.state.metadata.groups.rows() == a.state.metadata.groups.rows()
     })
     .await;
     eventually("offsets", async || {
@@ -149,7 +149,7 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_met_in_the_log_is_asked_for_at_once() {
+async fn a_slave_knows_a_new_topic_without_asking_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |config| {
         config.slave_sync_interval_ms = NEVER_MS;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::ReplicaRole;
-use harness::{eventually, name_server, spawn_broker};
+use harness::{RecordingClient, eventually, name_server, send_request, spawn_broker};
 use namesrv::NameServer;
 use protocol::response_code::SUCCESS;
 use protocol::{RemotingCommand, request_code};
@@ -140,12 +140,7 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     eventually("the master serves", async || master.state.node.is_master()).await;
     assert_eq!(master.state.store.written(), end);
     assert!(has_tables(&master), "the tables did not come back");
-    let table = master.state.metadata.topics.table();
     points_at(&slave, &master);
-    eventually("the slave copied again", async || {
-        slave.state.metadata.topics.table().version() == table.version()
-    })
-    .await;
     let copied = slave.state.copies.last_sync_ms();
     eventually("another round", async || {
         slave.state.copies.last_sync_ms() > copied + 100
@@ -364,6 +359,42 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
     points_at(&slave, &master);
     eventually("the master was told", async || stand_at(&master, 50)).await;
     assert!(stand_at(&slave, 50));
+    slave.shutdown().await;
+    master.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offset_that_a_slave_took_for_a_deleted_topic_does_not_reach_the_new_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let names = name_server(dir.path()).await;
+    let (master, slave) = pair(&names, dir.path()).await;
+    let client = RecordingClient::of(&master);
+    client.create_group("G").await;
+    for topic in ["T", "Kept"] {
+        client.create_topic(topic, 1).await;
+    }
+    slave.shutdown().await;
+    eventually("the slave is gone", async || !has_slave(&master)).await;
+    let delete = request_code::DELETE_TOPIC_IN_BROKER;
+    client.ok(delete, &[("topic", "T")]).await;
+    for topic in ["T", "Kept"] {
+        client.send(send_request(topic, 0, 1, "", b"new")).await;
+    }
+    master.shutdown().await;
+
+    let slave = harness::start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    for topic in ["T", "Kept"] {
+        slave.state.metadata.offsets.commit("G", topic, 0, 1);
+    }
+    let master = spawn_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
+    points_at(&slave, &master);
+    let offset = |broker: &Broker, topic| broker.state.metadata.offsets.query("G", topic, 0);
+    eventually("the other offset is handed back", async || {
+        offset(&master, "Kept") == Some(1)
+    })
+    .await;
+    assert_eq!([offset(&master, "T"), offset(&slave, "T")], [None; 2]);
     slave.shutdown().await;
     master.shutdown().await;
 }
