@@ -256,6 +256,7 @@ impl Broker {
             warn_of_lost_topics(state);
         }
         state.metadata.topics.persist();
+        state.metadata.groups.persist();
         let thread = registration::start(registration, state).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
         listen_to_store(state, &broker.compaction, &broker.ha);

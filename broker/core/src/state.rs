@@ -9,7 +9,7 @@ use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
-use store::{CommitLogWatermarks, MessageStore, PutError};
+use store::{CommitLogWatermarks, MessageStore, PutError, TIMER_TOPIC, TimerProgress};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
@@ -281,17 +281,17 @@ impl BrokerState {
     }
 
     /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
-    /// is short. Returns where the changes end in the state log, without waiting for a slave.
+    /// is short. Returns where the changes end in the state log, without waiting for a slave; `None`
+    /// if the log has refused them for now.
     pub async fn wait_for_metadata(
         &self,
         since: MetadataCommitEra,
-    ) -> Result<u64, MetadataCommitUnknown> {
-        let mut end = 0;
+    ) -> Result<Option<u64>, MetadataCommitUnknown> {
+        let mut end = Some(0);
         if !self.metadata.agreement.is_shared() {
-            // What the log refuses is appended later.
             let log = Arc::clone(&self.state_log);
             let logged = tokio::task::spawn_blocking(move || log.flush_metadata()).await;
-            end = logged.ok().and_then(Result::ok).unwrap_or(0);
+            end = logged.ok().and_then(Result::ok);
         }
         let agreed = self.metadata.agreement.wait_committed(since).await;
         self.node.registrar.wait_up_to_date().await;
@@ -520,7 +520,12 @@ impl BrokerState {
             self.metadata
                 .offsets
                 .correct(|topic, queue_id| self.store.cached_end_offset(topic, queue_id));
-            self.schedule.delivery_progress()
+            let mut progress = self.schedule.delivery_progress();
+            if self.store.max_offset(TIMER_TOPIC, 0) == 0 {
+                // Without this, the files of the timers would count until the first delivery ends.
+                progress.timers = Some(TimerProgress::default());
+            }
+            progress
         });
     }
 

@@ -375,9 +375,7 @@ impl SlaveSynchronizer {
         (self.seen, self.delays) = (None, None);
         // A master that is still starting has not logged what it took from this slave.
         let is_starting = info.broker_id != 0;
-        let offsets = &broker.metadata.offsets;
-        offsets.retain_own_commits(|_, _, _| true);
-        if is_starting || broker.state_log.is_attached() && !offsets.may_have_own_commits() {
+        if is_starting || broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
             return Ok(true);
         }
         // An older part of the log may lack what the master took from this slave, or a reset that
@@ -678,7 +676,9 @@ pub(super) async fn recover_metadata(
     let delays = delays_of(client, slave).await?;
     let modes = fetch_request_modes(client, slave).await?;
     match fetch_users(broker, client, slave, None).await? {
-        UserSyncResponse::Table(users) => metadata.users.replace_if_newer(users),
+        UserSyncResponse::Table(users) => {
+            metadata.users.replace_if_newer(users);
+        }
         UserSyncResponse::Same => {}
         UserSyncResponse::Withheld(reason) => {
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");

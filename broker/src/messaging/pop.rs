@@ -221,8 +221,10 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> P
     let Some(mut book) = consumption.lock() else {
         return PopAttemptOutcome::Nothing;
     };
-    let Some(lease_topic) = broker.metadata.topics.get(LEASE_TOPIC) else {
-        // It is created there.
+    let lease_topic = broker.metadata.topics.get(LEASE_TOPIC);
+    let Some(lease_topic) = lease_topic.filter(|_| !broker.state_log.has_unlogged_metadata())
+    else {
+        // It is created there, and a new group is logged before its leases.
         let id = job.queue_id.unwrap_or(0);
         let source = PopTopicKind::Topic;
         return PopAttemptOutcome::Disk(PopQueueId { source, id });
@@ -332,8 +334,10 @@ fn attempt_with_disk(
     job: &ValidatedPopRequest,
     queue_id: PopQueueId,
 ) -> PopAttemptOutcome {
-    let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none();
-    let lease_topic = match own_topic(broker, LEASE_TOPIC) {
+    let log = &broker.state_log;
+    let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none() || log.has_unlogged_metadata();
+    let logged = if is_new { log.flush_metadata() } else { Ok(0) };
+    let lease_topic = match logged.and_then(|_| own_topic(broker, LEASE_TOPIC)) {
         Ok(_) if is_new => return PopAttemptOutcome::More,
         Ok(topic) => topic,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),

@@ -11,6 +11,7 @@ use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckPayload};
 use broker_core::metadata::topic::Topic;
 use bytes::BytesMut;
 use protocol::request_code;
+use protocol::response_code;
 use protocol::send::SendHeader;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
@@ -164,9 +165,14 @@ fn respond_when_registered(
         // outcome is unknown, so is the message's, and the message's response reports it. In the
         // other modes the topic's record may come second, and the response waits for both.
         let since = broker.metadata.agreement.current_version();
-        let topic_end = broker.wait_for_metadata(since).await.unwrap_or(0);
-        response.end = response.end.max(topic_end);
-        topic.set_registered();
+        match broker.wait_for_metadata(since).await.unwrap_or(Some(0)) {
+            Some(topic_end) => {
+                response.end = response.end.max(topic_end);
+                topic.set_registered();
+            }
+            // The message is stored, but a crash could take its topic.
+            None => response.code = response_code::FLUSH_DISK_TIMEOUT,
+        }
         let reached = || broker.reached(level);
         if let Some(response) = broker.acks.wait(level, &connection, response, reached) {
             let mut out = BytesMut::new();

@@ -520,6 +520,9 @@ bodies! {
         /// and what the master had before.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
+        /// Only in their files: the queue offset of the first state record that may end these.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        slave_commits_checked: Option<i64>,
         /// Only in files of our own brokers: snapshots of the state log from this queue offset on
         /// replace the file.
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -130,8 +130,15 @@ pub fn unused<'a>(
 }
 
 /// Adds to the rows of a JSON table those that only the newer version of the file has. Returns
-/// `None` if there are none, or if one of the files is no such table.
+/// `None` if there are none, or if one of the files is no such table. Also if both begin with a
+/// checksum: their broker has the table in its log, and would prefer a changed file to it.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
+    if [older, newer]
+        .iter()
+        .all(|file| file.starts_with(br#"{"checksum":"#))
+    {
+        return None;
+    }
     let mut older: serde_json::Value = serde_json::from_slice(older).ok()?;
     let mut newer: serde_json::Value = serde_json::from_slice(newer).ok()?;
     let rows = older.get_mut(table)?.as_object_mut()?;
@@ -264,6 +271,9 @@ mod tests {
         assert_eq!(both, serde_json::json!({"v": 1, "t": {"a": 1, "b": 3}}));
         assert_eq!(add_rows(older, br#"{"t":{}}"#, "t"), None);
         assert_eq!(add_rows(older, b"{", "t"), None);
+        let logged = br#"{"checksum":1,"t":{"b":3}}"#;
+        assert!(add_rows(older, logged, "t").is_some());
+        assert_eq!(add_rows(br#"{"checksum":2,"t":{}}"#, logged, "t"), None);
     }
 
     #[test]

@@ -278,13 +278,18 @@ impl LocalMetadataCommitter {
         self.is_copy.store(!master, Ordering::Release);
     }
 
-    pub(crate) fn has_unlogged(&self) -> bool {
-        !self.unlogged.lock().is_empty()
+    /// The changes that are not in the log yet, in their order.
+    pub(crate) fn unlogged(&self) -> Vec<MetadataChangeBatch> {
+        self.unlogged.lock().clone()
     }
 
-    /// The changes since they were last taken, in their order.
-    pub(crate) fn take_unlogged(&self) -> Vec<MetadataChangeBatch> {
-        std::mem::take(&mut *self.unlogged.lock())
+    /// Forgets the first `count` of these changes.
+    pub(crate) fn mark_logged(&self, count: usize) {
+        self.unlogged.lock().drain(..count);
+    }
+
+    pub(crate) fn unlogged_count(&self) -> usize {
+        self.unlogged.lock().len()
     }
 }
 

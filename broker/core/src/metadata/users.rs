@@ -350,12 +350,15 @@ impl UserManager {
     }
 
     /// Replaces the table by one that has seen more changes: that of a slave, or of the log.
-    pub fn replace_if_newer(&self, other: UserTable) {
+    /// Returns false if it has not.
+    pub fn replace_if_newer(&self, other: UserTable) -> bool {
         let _one = self.changing.lock();
-        if other.data_version.counter > self.data_version().counter {
+        let is_newer = other.data_version.counter > self.data_version().counter;
+        if is_newer {
             self.show(CompiledAclUserTable::of(other.data_version, other.users));
             self.save();
         }
+        is_newer
     }
 
     fn changed(&self, mut table: CompiledAclUserTable) {

@@ -28,10 +28,14 @@ pub struct LoggedMetadata {
 
 impl LoggedMetadata {
     /// Rows of about `limit` bytes for these changes.
-    pub(super) fn change_rows(&self, changes: &[MetadataChangeBatch], limit: u64) -> Vec<StateRow> {
+    pub(super) fn change_rows(
+        &self,
+        changes: Vec<MetadataChangeBatch>,
+        limit: u64,
+    ) -> Vec<StateRow> {
         let mut rows = Vec::new();
         for batch in changes {
-            for piece in batch.clone().split_by_size(limit) {
+            for piece in batch.split_by_size(limit) {
                 if piece.touches_users() {
                     rows.extend(self.user_row(piece));
                 } else if !piece.is_empty() {
@@ -44,12 +48,11 @@ impl LoggedMetadata {
 
     /// Rows of about `limit` bytes for all three tables. They include the unlogged changes.
     pub(super) fn snapshot_rows(&self, limit: u64) -> Vec<StateRow> {
-        self.committer.take_unlogged();
-        let tables = [
+        let tables = vec![
             MetadataChangeBatch::of_topics(self.topics.rows()),
             MetadataChangeBatch::of_groups(self.groups.rows()),
         ];
-        let mut rows = self.change_rows(&tables, limit);
+        let mut rows = self.change_rows(tables, limit);
         // Even an empty table has a row, because its version counts.
         let users = MetadataChangeBatch::of_users(self.users.rows()).split_by_size(limit);
         rows.extend(users.into_iter().filter_map(|piece| self.user_row(piece)));
@@ -94,7 +97,7 @@ impl LoggedMetadata {
         if !self.groups.rows().iter().eq(groups.values()) {
             self.groups.restore(|| groups.into_values().collect());
         }
-        self.committer.take_unlogged();
+        self.committer.mark_logged(self.committer.unlogged_count());
     }
 
     /// Each broker makes its system topics from its configuration, and a name becomes a directory.
@@ -133,7 +136,10 @@ impl LoggedMetadata {
             data_version,
             users: users.into_values().collect(),
         };
-        self.users.replace_if_newer(logged.clone());
+        if self.users.replace_if_newer(logged.clone()) {
+            // A slave may have this version with a change whose record was lost.
+            self.users.restore(|| logged.users.clone());
+        }
         self.users.data_version() == data_version && self.users.rows() == logged.users
     }
 }

@@ -56,6 +56,9 @@ const MIN_CHANGE_BYTES: u64 = 4 << 20;
 const LOG_BYTES_PER_SNAPSHOT_BYTE: u64 = 16;
 /// Limit of the wait until a snapshot is on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a record is offered again to a busy log, and the pause before that.
+const BUSY_RETRIES: u32 = 50;
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// Value of [`StateLog::lease_until_ms`] without a lease.
 const NO_LEASE: u64 = u64::MAX;
 
@@ -256,10 +259,9 @@ impl StateLog {
         let was_truncated = std::mem::replace(&mut inner.truncations, truncations) != truncations;
         let reloads = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
         let (visible, end) = (self.store.confirm_offset(), self.end_offset());
-        // At the start it is unknown which records are newer than the commits in the file.
-        if inner.cursor > 0 || !reloads {
-            self.drop_stale_commits(inner.cursor..end);
-        }
+        let checked = self.offsets.own_commits_checked();
+        self.drop_stale_commits(checked.load(Ordering::Acquire)..end);
+        checked.store(end, Ordering::Release);
         self.read_position.store(visible, Ordering::Release);
         // Records below this offset are older than the state that came from elsewhere.
         let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
@@ -278,6 +280,14 @@ impl StateLog {
             self.set_snapshot(inner, None);
         }
         applied.map(drop)
+    }
+
+    /// Whether offsets were committed to this slave that its master does not have.
+    pub fn has_own_commits(&self) -> bool {
+        // During the scan, `drop_stale_commits` would see none.
+        let _inner = self.inner.lock();
+        self.offsets.retain_own_commits(|_, _, _| true);
+        self.offsets.may_have_own_commits()
     }
 
     /// Drops the commits to this slave that a deletion or a reset in these records ends. It reads
@@ -597,6 +607,10 @@ impl StateLog {
             inner.needs_snapshot = true;
         }
         inner.progress.merge(&prepare());
+        if inner.snapshot.is_none() {
+            // This alone is no reason for the first snapshot.
+            inner.logged_progress.timers = inner.progress.timers;
+        }
         self.lease_until_ms.store(NO_LEASE, Ordering::Release);
         self.is_writer.store(true, Ordering::Release);
     }
@@ -667,15 +681,28 @@ impl StateLog {
     /// As [`Self::flush`].
     pub fn flush_metadata(&self) -> Result<u64, PutError> {
         let mut inner = self.inner.lock();
-        if self.has_unlogged_metadata() || inner.needs_snapshot && self.metadata.get().is_some() {
+        if self.has_unlogged_metadata() {
             self.write_changes(&mut inner)?;
         }
         Ok(inner.metadata_end)
     }
 
-    fn has_unlogged_metadata(&self) -> bool {
+    /// Whether [`Self::flush_metadata`] has something to append. Does not block.
+    pub fn has_unlogged_metadata(&self) -> bool {
+        self.unlogged_metadata_count() > 0
+    }
+
+    fn unlogged_metadata_count(&self) -> usize {
         let metadata = self.metadata.get();
-        metadata.is_some_and(|metadata| metadata.committer.has_unlogged())
+        metadata.map_or(0, |metadata| metadata.committer.unlogged_count())
+    }
+
+    /// Notes that the first `count` unlogged changes are in the log below `end`.
+    fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
+        if let Some(metadata) = self.metadata.get().filter(|_| count > 0) {
+            metadata.committer.mark_logged(count);
+            inner.metadata_end = end;
+        }
     }
 
     /// Notes progress that needs no message in the log. The next [`Self::tick`] appends it.
@@ -854,33 +881,36 @@ impl StateLog {
     /// depend on them. Returns the position of the last record.
     fn write_rows(&self, inner: &mut StateLogInner, rows: Vec<StateRow>) -> Result<u64, PutError> {
         self.prepare_append(inner)?;
-        let mut all = self.metadata.get().map_or_else(Vec::new, |metadata| {
-            metadata.change_rows(&metadata.committer.take_unlogged(), self.row_limit())
-        });
-        let has_metadata = !all.is_empty();
+        let (mut all, mut changes) = (Vec::new(), 0);
+        if let Some(metadata) = self.metadata.get() {
+            let unlogged = metadata.committer.unlogged();
+            changes = unlogged.len();
+            all = metadata.change_rows(unlogged, self.row_limit());
+        }
         let has_barrier = rows.iter().any(StateRow::is_barrier);
         all.extend(rows);
-        let mut position = 0;
+        let mut last = 0..inner.metadata_end;
         for body in record::encode(&all, self.record_limit()) {
-            let appended = self.write_record(StateRecordKind::Changes, &body);
-            let appended = appended.inspect_err(|_| inner.needs_snapshot |= has_metadata)?;
+            let appended = self.write_record(StateRecordKind::Changes, &body)?;
             inner.change_bytes += appended.end - appended.phy_offset;
-            position = appended.phy_offset;
-            if has_metadata {
-                inner.metadata_end = appended.end;
-            }
+            last = appended.phy_offset..appended.end;
             if has_barrier {
-                self.barrier.store(position, Ordering::Release);
+                self.barrier.store(last.start, Ordering::Release);
             }
         }
-        Ok(position)
+        self.mark_metadata_logged(inner, changes, last.end);
+        Ok(last.start)
     }
 
     fn write_snapshot(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         // It stays set if a part is refused, because the snapshot has taken the unlogged offsets.
         inner.needs_snapshot = true;
-        let rows = self.snapshot_rows(inner);
-        let bodies = record::encode(&rows, self.record_limit());
+        let changes = self.unlogged_metadata_count();
+        let bodies = record::encode(&self.snapshot_rows(inner), self.record_limit());
+        // A part of it would be useless, and take the room that consumers need.
+        let size = || bodies.iter().map(Vec::len).sum();
+        self.store
+            .check_writable(DiskReservePriority::Essential, size)?;
         let (mut extent, mut bytes) = (None::<Range<u64>>, 0);
         for (at, body) in bodies.iter().enumerate() {
             let kind = if at + 1 == bodies.len() {
@@ -898,9 +928,7 @@ impl StateLog {
             // get ahead of the log.
             self.store.wait_flushed(extent.end, FLUSH_TIMEOUT);
         }
-        if let (Some(_), Some(extent)) = (self.metadata.get(), &extent) {
-            inner.metadata_end = extent.end;
-        }
+        self.mark_metadata_logged(inner, changes, extent.as_ref().map_or(0, |e| e.end));
         self.set_snapshot(inner, extent);
         (inner.snapshot_bytes, inner.change_bytes) = (bytes, 0);
         inner.logged_progress = inner.progress.clone();
@@ -963,10 +991,24 @@ impl StateLog {
         self.record_limit() as u64 / 2
     }
 
+    /// Waits a moment if the log is busy, so that a large snapshot need not begin again. A Raft log
+    /// may stay busy for as long as it has no majority.
     fn write_record(&self, kind: StateRecordKind, body: &[u8]) -> Result<AppendResult, PutError> {
-        let appended = self.append(DiskReservePriority::Essential, None, &[], kind, body);
-        self.store.drive();
-        appended
+        let mut retries = if self.store.is_raft_log() {
+            0
+        } else {
+            BUSY_RETRIES
+        };
+        loop {
+            let appended = self.append(DiskReservePriority::Essential, None, &[], kind, body);
+            self.store.drive();
+            if retries == 0 || !matches!(appended, Err(PutError::Busy(_))) {
+                return appended;
+            }
+            retries -= 1;
+            self.store.request_flush();
+            std::thread::sleep(BUSY_PAUSE);
+        }
     }
 
     /// Appends messages and a state record behind them. `intent` is the body of one before them.

@@ -1,7 +1,7 @@
 //! Consumer offsets on their way into the state log, and out of it.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -108,13 +108,18 @@ impl ConsumerOffsetManager {
     }
 
     /// Whether offsets may have been committed to this slave that its master does not have.
-    pub fn may_have_own_commits(&self) -> bool {
+    pub(crate) fn may_have_own_commits(&self) -> bool {
         self.may_have_own.load(Ordering::Acquire)
+    }
+
+    /// The commits to this slave have met the state records below this queue offset.
+    pub(crate) fn own_commits_checked(&self) -> &AtomicI64 {
+        &self.own_commits_checked
     }
 
     /// Keeps those commits to this slave for which `keep` is true. It gets group, topic and queue
     /// id. Commits that equal the logged offset are dropped, because no record would confirm them.
-    pub fn retain_own_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
+    pub(crate) fn retain_own_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
         if !self.may_have_own.swap(false, Ordering::AcqRel) {
             return;
         }

@@ -11,7 +11,7 @@ mod logged;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
@@ -82,6 +82,8 @@ pub struct ConsumerOffsetManager {
     is_copy: AtomicBool,
     /// False if no cell has [`GroupTopicOffsets::own`] queues.
     may_have_own: AtomicBool,
+    /// See [`Self::own_commits_checked`].
+    own_commits_checked: AtomicI64,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
     unchecked: Mutex<HashMap<Box<str>, UncheckedConsumerOffsets>>,
     /// Groups and topics with [`GroupTopicOffsets::unlogged`] queues. Locked after a cell.
@@ -171,7 +173,8 @@ impl ConsumerOffsetManager {
             dirty: AtomicBool::new(false),
             persisting: Mutex::new(()),
             is_copy: AtomicBool::new(false),
-            may_have_own: AtomicBool::new(true),
+            may_have_own: AtomicBool::new(false),
+            own_commits_checked: AtomicI64::new(0),
             unchecked: Mutex::default(),
         };
         if let Some(wrapper) = wrapper {
@@ -185,6 +188,9 @@ impl ConsumerOffsetManager {
     fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
         let mut table: HashMap<Box<str>, ConsumerOffsetsByTopic> = HashMap::new();
         let mut own = wrapper.slave_commit_table.unwrap_or_default();
+        self.may_have_own.store(!own.is_empty(), Ordering::Release);
+        let checked = wrapper.slave_commits_checked.unwrap_or(0);
+        self.own_commits_checked.store(checked, Ordering::Release);
         let light = wrapper
             .lmq_offset_table
             .unwrap_or_default()
@@ -677,6 +683,7 @@ impl ConsumerOffsetManager {
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
+        let checked = self.own_commits_checked.load(Ordering::Acquire);
         let mut table: BTreeMap<String, ConsumerOffsetsByQueue> = BTreeMap::new();
         let mut own: OffsetTable = BTreeMap::new();
         let mut light: BTreeMap<String, i64> = BTreeMap::new();
@@ -737,6 +744,10 @@ impl ConsumerOffsetManager {
             }
             out.push_str(",\"slaveCommitTable\":");
             out.push_str(&json(&own));
+            if is_file && !own.is_empty() {
+                out.push_str(",\"slaveCommitsChecked\":");
+                out.push_str(&json(&checked));
+            }
         }
         if let Some(offset) = state_log_offset {
             out.push_str(",\"stateLog\":");
