@@ -179,7 +179,7 @@ keys! {
     Dynamic "maxLongPolls" max_long_polls: i32 = 200_000 => 0..=10_000_000, "most pulls that may wait at the same time; others are answered at once (RocketCluster's own key)";
     Dynamic "slaveReadEnable" slave_read_enable: bool = false, "on a master: let slow consumers read from a slave; on a slave: serve pulls";
     Dynamic "offsetCheckInSlave" offset_check_in_slave: bool = false, "a slave corrects a consumer whose offset is outside of the queue; false: the slave does not, because its master may have more messages";
-    Dynamic "slaveSyncIntervalMs" slave_sync_interval_ms: i32 = 1_000 => 1..=MAX_I32, "ms between two polls of the master; a slave copies topics and groups every third time, and offsets only from a master that does not log them (RocketCluster's own key)";
+    Dynamic "slaveSyncIntervalMs" slave_sync_interval_ms: i32 = 1_000 => 1..=MAX_I32, "ms between two polls of the master; a slave copies users every third time, and topics, groups and offsets only from a master that does not log them (RocketCluster's own key)";
     Dynamic "litePullMessageEnable" lite_pull_message_enable: bool = true, "serve request 361";
     Dynamic "enablePropertyFilter" enable_property_filter: bool = true, "consumers may filter by SQL92 expressions; false, upstream's default, refuses them";
     AtStart "enableLmq" enable_lmq: bool = false, "serve light queues (`%LMQ%…`), which rocketmq-mqtt needs; set enableMultiDispatch, too, and both on every broker of the group";

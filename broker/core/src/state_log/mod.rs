@@ -296,10 +296,8 @@ impl StateLog {
         if offsets.is_empty() || !self.offsets.may_have_own_commits() {
             return;
         }
-        let mut records = self.records(offsets);
-        records.retain(|record| record.is(StateRecordKind::Changes));
         let mut barriers = Vec::new();
-        let read = self.read(&records, |row, _| {
+        let read = self.read(&self.records(offsets), |row, _| {
             barriers.extend(row.is_barrier().then_some(row));
         });
         if read.is_err() || !barriers.is_empty() {
