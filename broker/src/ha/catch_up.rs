@@ -45,7 +45,7 @@ pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleState) -> bool 
 }
 
 /// Whether acknowledged messages may be missing here. An empty store may be a lost volume.
-fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
+pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
     store.last_shutdown() == LastShutdown::PowerLost
         || is_empty(store)
         || marker_path(config).exists()
@@ -99,6 +99,9 @@ struct CatchUpPollResult {
     native: Vec<String>,
     /// Main addresses of the stock slaves.
     stock: Vec<String>,
+    /// Those of our own slaves whose logs have records that this one has replaced by others. Their
+    /// progress would skip these.
+    diverged: Vec<String>,
     /// Our own slave with the longest log: its main address and its response.
     furthest: Option<(String, HaPeerInfo)>,
 }
@@ -158,7 +161,7 @@ fn lease(config: &BrokerConfig) -> Option<Duration> {
 
 /// Asks the slaves until this broker may serve, then makes it master. `lost`: acknowledged messages
 /// may be missing.
-async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
+pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw;
     let empty = is_empty(&broker.store);
@@ -172,7 +175,12 @@ async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
     };
     let mut begun = Instant::now();
     let mut said = false;
-    let CatchUpPollResult { native, stock, .. } = loop {
+    let CatchUpPollResult {
+        native,
+        stock,
+        diverged,
+        ..
+    } = loop {
         let round = poll_slaves(node).await;
         let mut problem = match (round.told, round.slaves) {
             (false, _) => "no name server answered which slaves there are".to_owned(),
@@ -249,7 +257,8 @@ async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
             .map(|slave| peer::end_acting(&node.client, broker, slave)),
     )
     .await;
-    let slaves = [native.as_slice(), &stock].concat();
+    let mut slaves = [native.as_slice(), &stock].concat();
+    slaves.retain(|slave| !diverged.contains(slave));
     crate::ha::metadata_sync::recover_offsets(broker, &node.client, &slaves).await;
     if role.sync && !native.is_empty() {
         // These slaves are up and know this address. When one of them follows, no send is answered
@@ -324,6 +333,10 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
             Ok(Some(info)) => {
                 round.answered += 1;
                 round.native.push(address.clone());
+                if has_diverged(node, &address, &info).await {
+                    round.diverged.push(address);
+                    continue;
+                }
                 let ahead = round
                     .furthest
                     .as_ref()
@@ -338,12 +351,26 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
     round
 }
 
-/// Copies what a slave has beyond the end of this log. Returns the number of bytes.
-async fn recover_log_tail(
+/// Whether a slave's log begins like this one and then differs.
+async fn has_diverged(node: &HaContext, address: &str, info: &HaPeerInfo) -> bool {
+    let store = &node.broker.store;
+    let other = RemoteCommitLog {
+        client: &node.client,
+        address,
+    };
+    info.segment_size == store.segment_size()
+        && matches!(
+            divergence::compare(store, &other, info).await,
+            Ok(CommitLogComparison::Until(_))
+        )
+}
+
+/// Whether the log of a slave continues this one. An empty log is moved to where the slave's begins.
+pub(super) async fn prepare_recovery(
     node: &HaContext,
     address: &str,
     info: &HaPeerInfo,
-) -> Result<u64, String> {
+) -> Result<bool, String> {
     let store = &node.broker.store;
     if info.segment_size != store.segment_size() {
         return Err(format!(
@@ -368,8 +395,21 @@ async fn recover_log_tail(
                 ?compared,
                 "the log of a slave differs from its master's log"
             );
-            return Ok(0);
+            return Ok(false);
         }
+    }
+    Ok(true)
+}
+
+/// Copies what a slave has beyond the end of this log. Returns the number of bytes.
+async fn recover_log_tail(
+    node: &HaContext,
+    address: &str,
+    info: &HaPeerInfo,
+) -> Result<u64, String> {
+    let store = &node.broker.store;
+    if !prepare_recovery(node, address, info).await? {
+        return Ok(0);
     }
     let from = store.written();
     tracing::warn!(

@@ -18,7 +18,7 @@ use store::{
     CompactionScan, ConsumeQueue, NewestRecordOfKey, PutError, PutMessage, TagsCode, error_chain,
 };
 
-use super::properties::{remove_properties, tags_code};
+use super::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties, tags_code};
 use super::worker::ServiceThread;
 
 /// Limits for records that are copied together: number and bytes.
@@ -402,12 +402,11 @@ fn batch_len(records: &[NewestRecordOfKey]) -> usize {
 
 /// The properties of a copy. It does not enter the light queues that have the message already.
 fn own_properties<'a>(record: &MessageRecordView<'a>) -> Cow<'a, [u8]> {
-    const NAMES: &str = "INNER_MULTI_DISPATCH";
-    if record.property(NAMES).is_none() {
+    if record.property(LIGHT_QUEUE_PROPERTIES[0]).is_none() {
         return Cow::Borrowed(record.properties);
     }
     let mut own = record.properties.to_vec();
-    remove_properties(&mut own, &[NAMES, "INNER_MULTI_QUEUE_OFFSET"]);
+    remove_properties(&mut own, LIGHT_QUEUE_PROPERTIES);
     Cow::Owned(own)
 }
 

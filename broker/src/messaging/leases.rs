@@ -4,6 +4,8 @@
 //! A change counts in memory at once. The caller collects the changes of several requests and
 //! stores them in one record before it answers.
 
+use std::time::Duration;
+
 use broker_core::BrokerState;
 use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
@@ -13,10 +15,14 @@ use bytes::Bytes;
 use protocol::message::MessageRecordView;
 use protocol::response_code;
 use store::{AppendResult, PutError};
+use tokio::time::timeout;
 
 use super::inner::own_topic;
 use super::pop::append_leases;
 use crate::request_error::RequestError;
+
+/// How long a request waits until the leases have been read from the log.
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A message that a consumer has popped.
 #[derive(Clone, Copy, Debug)]
@@ -161,6 +167,21 @@ pub(super) fn restart(
     }
 }
 
+/// Blocks until a new master has read the leases. A reset or a deletion before that would miss
+/// them, and they would come back.
+pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
+    let is_ready = || broker.leases.is_loaded() || !broker.node.is_master();
+    if !is_ready() {
+        broker.node.clock.wait(&is_ready, &mut || {
+            let loaded = async { timeout(LOAD_TIMEOUT, broker.leases.wait_loaded()).await };
+            let _ = broker.pools.blocking.wait(loaded);
+        });
+    }
+    let remark = "the leases of popped messages are being read from the log";
+    let busy = || RequestError::new(response_code::SYSTEM_BUSY, remark);
+    is_ready().then_some(()).ok_or_else(busy)
+}
+
 /// The offset of a queue was reset by a request. Without this, the old leases would come back after
 /// a restart, if no consumer pops before.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
@@ -188,6 +209,16 @@ pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), Put
         }
         group == deleted
     });
+    // Idle queues are forgotten, but a new master may still read their records.
+    if broker.store.max_offset(LEASE_TOPIC, 0) > 0 {
+        let (offsets, source) = (&broker.metadata.offsets, PopTopicKind::Topic);
+        for topic in offsets.topics_of_group(deleted) {
+            for id in offsets.offsets(deleted, &topic).unwrap_or_default().keys() {
+                let queue = PopQueueId { source, id: *id };
+                writer.push(deleted, &topic, queue, &PopLeaseChange::CLEARED);
+            }
+        }
+    }
     store(broker, &mut writer)?;
     broker.store.drive();
     Ok(())

@@ -12,6 +12,10 @@ use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
 
 use crate::request_error::RequestError;
 
+/// The light queues of a message, and its offsets in them.
+pub(super) const LIGHT_QUEUE_PROPERTIES: &[&str] =
+    &["INNER_MULTI_DISPATCH", "INNER_MULTI_QUEUE_OFFSET"];
+
 /// What the broker looks at among a message's properties; texts as places within them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ScannedMessageProperties {

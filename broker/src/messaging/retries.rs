@@ -22,6 +22,7 @@ use store::PutError;
 
 use super::inner::{append_inner, copy_of, own_topic};
 use super::leases::record_at;
+use super::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
 /// A group that has not asked for messages of a topic with pops for this long does not pop them.
 const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,6 +41,10 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
             property::ORIGIN_MESSAGE_ID,
             record.message_id().format(&mut buffer).as_bytes(),
         );
+    }
+    if delay == 0 {
+        // A dead letter must not enter the light queues of its message again.
+        remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
     }
     set_property(&mut properties, property::WAIT, b"false");
     set_property(

@@ -243,7 +243,13 @@ impl TransactionCheckService {
         let is_read = !self.is_stopped() && half_messages.replace(reading, era);
         if is_read && self.state.state_log.is_writer() {
             match self.log_escaped(&escaped) {
-                Ok(()) => half_messages.forget_escaped(),
+                Ok(()) if escaped.is_empty() => half_messages.forget_escaped(),
+                Ok(()) => {
+                    // The op messages also finish the originals of copies, so they are read, too.
+                    half_messages.forget_escaped();
+                    let era = self.state.acks.epoch();
+                    return self.state.wait_written(store.appended(), era) && self.read_queues();
+                }
                 Err(error) => {
                     tracing::warn!(%error, "after a restart, transactions that a slave has handed over may be delivered twice");
                 }

@@ -132,6 +132,7 @@ pub(crate) fn delete_subscription_group(
 ) -> RequestHandlerResult {
     let name = request.text("groupName")?;
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
+    leases::wait_loaded(broker)?;
     broker.change_state(|| delete_group(broker, name, offsets))?;
     ok()
 }

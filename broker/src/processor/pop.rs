@@ -50,8 +50,6 @@ const FROM_LAST: i32 = 1;
 const MAX_POLL: Duration = Duration::from_secs(120);
 /// A request that was on its way for this much longer than its consumer waits is not served.
 const TOO_LATE_MS: i64 = 500;
-/// How long an acknowledgement waits until the leases have been read from the log.
-const LEASE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Highest distance from the first message in a batch of acknowledgements.
 const MAX_BITS: usize = 1 << 16;
 
@@ -488,7 +486,7 @@ pub(super) fn change_leases(
     // Right after a start or a change of the master.
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(LEASE_LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
+        let _ = tokio::time::timeout(leases::LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
         let mut changed = PendingPopLeaseChanges::default();
         let said = work.execute(&broker, &asked.reply, &mut changed.writer);
         changed.answers.push((asked, said));

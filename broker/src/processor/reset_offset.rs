@@ -105,6 +105,7 @@ fn on_the_server(
     if targets.is_empty() {
         return Err(RequestError::system_error("No queues to reset."));
     }
+    leases::wait_loaded(broker)?;
     let logged = broker.change_state(|| {
         let offsets = &broker.metadata.offsets;
         for (queue, target) in targets.iter() {

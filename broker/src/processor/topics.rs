@@ -14,6 +14,7 @@ use protocol::{RemotingCommand, response_code};
 use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
+use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
 
 /// UPDATE_AND_CREATE_TOPIC (17).
@@ -100,6 +101,7 @@ pub(crate) fn delete_topic(
         return Err(invalid("The specified topic is blank."));
     }
     check_topic_name(broker, name)?;
+    leases::wait_loaded(broker)?;
     let groups = broker.metadata.offsets.groups_of_topic(name);
     let retry_topics = groups
         .iter()

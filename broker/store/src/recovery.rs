@@ -169,10 +169,12 @@ pub(crate) fn unit(arrival: &MessageArrival) -> CqUnit {
 
 /// Upstream's rule after an unclean stop: start at the newest file whose first record is not newer
 /// than the checkpoint's safe timestamp. Unlike upstream, this requires a complete record, because
-/// a partly written one can have any timestamp.
+/// a partly written one can have any timestamp. And it ignores files from after the clock was set
+/// back, which only look older than the checkpoint.
 fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
     let safe = checkpoint.safe_timestamp();
-    for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
+    let (mut older, mut latest) = (Vec::new(), i64::MIN);
+    for segment in log.all().iter().filter(|s| !s.is_missing) {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         let Some(first) = first_record(log, segment.base)? else {
             continue;
@@ -180,10 +182,18 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
         let n = log
             .read(first, &mut head)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
-        if record::store_timestamp(&head[..n]).is_some_and(|t| t <= safe)
-            && is_valid_scan_start(log, segment.base)?
-        {
-            return Ok(segment.base);
+        match record::store_timestamp(&head[..n]) {
+            Some(time) if (latest..=safe).contains(&time) => {
+                older.push(segment.base);
+                latest = time;
+            }
+            Some(_) if is_valid_scan_start(log, segment.base)? => break,
+            _ => {}
+        }
+    }
+    for base in older.into_iter().rev() {
+        if is_valid_scan_start(log, base)? {
+            return Ok(base);
         }
     }
     Ok(log.min())
@@ -371,7 +381,10 @@ pub(crate) fn recover(
         records,
         synced: synced.min(queue_start).min(confirm),
         own_offsets_hold,
-        queues_rebuilt,
+        // Without our offsets, the next start would begin at the checkpoint. That may lie behind
+        // units that were replaced here and are not on disk yet.
+        queues_rebuilt: queues_rebuilt
+            || !own_offsets_hold && (own.is_some() || known.lost_behind.is_some()),
     })
 }
 

@@ -227,6 +227,15 @@ pub struct TimerIndex {
     near_until: i64,
     /// Messages that are due before this time were delivered before the index was opened.
     from_ms: i64,
+    /// The unit with the highest position.
+    newest: Option<TimerIndexEntry>,
+}
+
+fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
+    let is_newer = newest.is_none_or(|newest| newest.phy_offset < unit.phy_offset);
+    if is_newer && unit.kind != TimerRecordKind::Replaced {
+        *newest = Some(*unit);
+    }
 }
 
 impl TimerIndex {
@@ -242,8 +251,10 @@ impl TimerIndex {
             near: BTreeMap::new(),
             near_until: i64::MIN,
             from_ms,
+            newest: None,
             dir,
         };
+        let mut newest = None;
         for base in numbered_files(&index.dir)? {
             let begin = i64::try_from(base).unwrap_or(i64::MAX);
             if begin.saturating_add(BUCKET_MS) <= from_ms {
@@ -256,13 +267,21 @@ impl TimerIndex {
                 ..TimerBucket::default()
             };
             index.read(begin, span.units, |unit| {
+                keep_newest(&mut newest, &unit);
                 if unit.due_ms >= from_ms {
                     span.count(unit.topic_hash, unit.kind.pending_delta());
                 }
             })?;
             index.spans.insert(begin, span);
         }
+        index.newest = newest;
         Ok(index)
+    }
+
+    /// The unit with the highest position. If the log still has its record, it has those of all
+    /// units.
+    pub fn newest(&self) -> Option<TimerIndexEntry> {
+        self.newest
     }
 
     /// Removes all units.
@@ -275,6 +294,7 @@ impl TimerIndex {
             fs::remove_file(self.path(begin))?;
         }
         self.near.clear();
+        self.newest = None;
         self.near_until = i64::MIN;
         Ok(())
     }
@@ -344,6 +364,7 @@ impl TimerIndex {
             span.units += units.len() as u64;
             span.is_dirty = true;
             for unit in units {
+                keep_newest(&mut self.newest, unit);
                 span.count(unit.topic_hash, unit.kind.pending_delta());
                 if begin < self.near_until {
                     let slot = self.near.entry(unit.due_ms).or_default();

@@ -41,6 +41,8 @@ use crate::state_log::DeliveryProgress;
 const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
 /// If the clock is set back by less than this, nothing has to be corrected.
 const SMALL_STEP_MS: i64 = 2_000;
+/// The clock of a slave may be ahead by this much.
+const MAX_CLOCK_SKEW_MS: i64 = 10_000;
 /// Interval in which progress is synced to disk while it changes.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a stop waits until delivered messages are on disk. After that, the older progress is
@@ -268,6 +270,11 @@ impl TimerMessageService {
     /// Uses the progress of another member. While this broker delivers, it waits for the end of
     /// that.
     pub fn apply_peer_progress(&self, heard: PeerTimerProgress) {
+        // A slave that has missed that the clock was set back only seems to be ahead.
+        let latest = self.clock.now_ms() + MAX_CLOCK_SKEW_MS;
+        if !heard.from_master && heard.progress.read_time_ms > latest {
+            return;
+        }
         self.wake(|signal| match signal.heard {
             Some(known) if heard.is_behind(&known.progress) => {}
             _ => signal.heard = Some(heard),
@@ -572,6 +579,7 @@ impl TimerMessageService {
             to_copy: VecDeque::new(),
             copied_until: 0,
             horizon: None,
+            truncations: None,
         })
     }
 
@@ -606,6 +614,7 @@ impl TimerMessageService {
                 signal.begins_at.take(),
             )
         };
+        self.check_index(work)?;
         if in_doubt {
             work.settle(self.store.confirm_offset());
             self.resume_from(work, work.settled.1)?;
@@ -692,12 +701,68 @@ impl TimerMessageService {
             ..work.heard
         };
         if progress.read_time_ms < work.progress.read_time_ms {
-            // The master's clock was set back, or a new master has older progress.
-            self.resume_from(work, progress)?;
+            // The master's clock was set back, or a new master has older progress. The index lacks
+            // messages that counted as delivered.
+            return self.rebuild_index(work, progress);
         }
         self.with_index(|index| index.skip_until(progress.read_time_ms))?;
         work.advance(0, progress);
         Ok(())
+    }
+
+    /// Rebuilds the index if the log has lost records that are in it. Their units would hide the
+    /// messages that they have replaced, and name positions that other records have now.
+    fn check_index(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
+        let truncations = Some(self.store.truncation_count());
+        if work.truncations == truncations {
+            return Ok(());
+        }
+        let store = &self.store;
+        let is_lost = |unit: &TimerIndexEntry| {
+            let position = unit.phy_offset;
+            // A dledger member that starts does not know yet how much of its log is committed.
+            let is_hidden = store.is_raft_log()
+                && (store.confirm_offset()..store.appended()).contains(&position);
+            let is_it = |own: TimerIndexEntry| (own.due_ms, own.size) == (unit.due_ms, unit.size);
+            position >= store.min_phy_offset()
+                && !is_hidden
+                && !self.record(position).is_some_and(is_it)
+        };
+        if self
+            .with_index(|index| Ok(index.newest()))?
+            .is_some_and(|unit| is_lost(&unit))
+        {
+            self.rebuild_index(work, work.progress)?;
+        }
+        work.truncations = truncations;
+        Ok(())
+    }
+
+    /// Empties the index, so that the whole timer topic is read again. `delivered` says which of
+    /// its messages need not wait any more.
+    fn rebuild_index(
+        &self,
+        work: &mut TimerWorkerState,
+        delivered: TimerProgress,
+    ) -> Result<(), DueMessageDeliveryError> {
+        tracing::warn!("the timer index does not fit the log: the timer topic is read again");
+        if work.heard == TimerProgress::default() {
+            work.heard = delivered;
+        }
+        let progress = TimerProgress {
+            queue_offset: 0,
+            ..delivered
+        };
+        // From now on the files must not count any record as indexed.
+        self.with_index(|index| {
+            work.files.sync(&progress)?;
+            work.files.save(&progress)?;
+            index.clear()
+        })?;
+        (work.end, work.copied_until) = (0, 0);
+        (work.settled, work.noted, work.synced) = ((0, progress), progress, progress);
+        *self.progress.lock() = progress;
+        self.resume_from(work, progress)
     }
 
     /// Opens the index again and continues from an earlier progress.
@@ -712,6 +777,9 @@ impl TimerMessageService {
             Ok(())
         })?;
         work.unsettled.clear();
+        if progress != work.settled.1 {
+            work.unsettled.push_back((work.end, progress));
+        }
         work.checkpoint = None;
         work.slot = None;
         work.horizon = None;
@@ -1250,6 +1318,8 @@ pub struct TimerWorkerState {
     /// The end of the timer topic at some time, and that time. Slots up to that time are delivered
     /// when the index has reached that end, because it then has all their recalls.
     horizon: Option<(i64, i64)>,
+    /// [`MessageStore::truncation_count`] when the index was last compared with the log.
+    truncations: Option<u64>,
 }
 
 impl TimerWorkerState {

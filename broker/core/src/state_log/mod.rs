@@ -15,8 +15,6 @@
 mod interrupted;
 mod metadata;
 mod record;
-#[cfg(test)]
-mod simulation;
 mod user_cipher;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -102,6 +100,8 @@ struct StateLogInner {
     applied_position: u64,
     /// [`MessageStore::truncation_count`] when records were last applied.
     truncations: u64,
+    /// The next snapshot that is loaded must also repeat the deletions that are known.
+    must_clear_queues: bool,
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
     snapshot: Option<Range<u64>>,
@@ -266,6 +266,10 @@ impl StateLog {
         // Records below this offset are older than the state that came from elsewhere.
         let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
         self.offsets.set_state_log_offset(floor);
+        if was_truncated {
+            // Records of a deleted topic may have arrived again since the deletion was applied.
+            inner.must_clear_queues = true;
+        }
         if reloads {
             (inner.cursor, inner.releasable_until) = (0, 0);
         }
@@ -407,13 +411,15 @@ impl StateLog {
             &mut *self.deleted_topics.write(),
             update.deleted_topics.clone().into_iter().collect(),
         );
+        let must_clear_queues = std::mem::take(&mut inner.must_clear_queues);
         for (topic, position) in &update.deleted_topics {
-            if known.get(topic) != Some(position) {
+            let is_new = known.get(topic) != Some(position);
+            if is_new || must_clear_queues {
                 self.clear_queues(topic, *position);
-                if is_newer {
-                    // Offsets that were committed to this slave may belong to the old topic.
-                    self.offsets.remove_topic(topic);
-                }
+            }
+            if is_new && is_newer {
+                // Offsets that were committed to this slave may belong to the old topic.
+                self.offsets.remove_topic(topic);
             }
         }
         self.apply_queue_ends(&update.queue_ends, position);

@@ -46,11 +46,11 @@ impl TransactionCheckService {
         let table = &self.state.half_messages;
         let mut failing = false;
         while !self.is_stopped() {
-            if !table.is_loaded() && !self.read_queues() {
+            let Some(sent) = self.escape_step(others) else {
                 std::thread::park_timeout(RETRY_AFTER);
                 continue;
-            }
-            match self.send_open(others) {
+            };
+            match sent {
                 Ok(()) => failing = false,
                 Err(reason) if !std::mem::replace(&mut failing, true) => {
                     tracing::warn!(
@@ -62,6 +62,12 @@ impl TransactionCheckService {
             }
             table.wait_invalidated(self.worker.stopped(), RETRY_INTERVAL);
         }
+    }
+
+    /// One pass of the thread. Returns `None` if the half messages cannot be read yet.
+    pub(crate) fn escape_step(&self, others: &dyn EscapeBridge) -> Option<Result<(), String>> {
+        let is_loaded = self.state.half_messages.is_loaded() || self.read_queues();
+        is_loaded.then(|| self.send_open(others))
     }
 
     /// Sends every open half message once. Returns the first reason why one of them was not taken.
@@ -89,12 +95,16 @@ impl TransactionCheckService {
                     }
                 }
             }
-            let (deleted, halves): (Vec<_>, Vec<_>) = records
+            // The original of a copy may have been committed or rolled back.
+            let (ended, halves): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|r| HalfMessage::parse(r))
-                .partition(|half| is_of_deleted_topic(&self.state, half));
-            for half in deleted {
+                .partition(|half| {
+                    table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
+                });
+            for half in ended {
                 table.finish(half.offset, end);
+                table.mark_moved(half.offset, end);
             }
             let messages: Vec<_> = halves.iter().map(outgoing).collect();
             for (half, outcome) in halves.iter().zip(others.send(&messages)) {

@@ -213,6 +213,11 @@ impl<'a> StoredRecord<'a> {
         })
     }
 
+    /// Whether topic and properties end with a zero, which text does not.
+    pub(crate) fn ends_with_zero(&self) -> bool {
+        self.properties.last().or(self.topic.as_bytes().last()) == Some(&0)
+    }
+
     pub(crate) fn property(&self, name: &str) -> Option<Cow<'a, str>> {
         property(self.properties, name)
     }

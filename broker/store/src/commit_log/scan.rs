@@ -60,7 +60,13 @@ pub(crate) fn scan(
             PeekedCommitLogRecord::Record { size } if size <= rest => {
                 let bytes = window.get(position, size)?;
                 let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
-                match (bytes, record.filter(|r| r.phy_offset == position)) {
+                let record = record.filter(|r| r.phy_offset == position);
+                let end = position + size as u64;
+                // A frame has a checksum of all its bytes.
+                let lacks_end = position >= within.end
+                    && record.as_ref().is_some_and(StoredRecord::ends_with_zero)
+                    && is_followed_by_nothing(log, end)?;
+                match (bytes, record.filter(|_| !lacks_end)) {
                     (Some(bytes), Some(record)) => {
                         visit(position, &record, bytes)?;
                         position += size as u64;
@@ -80,6 +86,17 @@ pub(crate) fn scan(
     // In a Raft log, the result is never between the records of one frame.
     let torn = within.start < position && position < within.end && position < to;
     Ok(if torn { within.start } else { position })
+}
+
+/// Whether the log may have ended at or before `position`, and has only zeros there.
+///
+/// A record's CRC covers only its body. So a record looks valid if a power cut took its last
+/// sector, or if a slave stopped before it had received the last bytes.
+fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool, StoreError> {
+    let mut head = [0; END_FILE_MIN_BLANK as usize];
+    log.read(position, &mut head)
+        .map_err(|e| StoreError::io("read", log.dir(), e))?;
+    Ok(position > log.known_min_end() && head.iter().all(|byte| *byte == 0))
 }
 
 /// There is no valid record at `position`. Finds the next one if the log is known to continue.
@@ -139,7 +156,8 @@ impl CommitLogScanWindow<'_> {
     fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, StoreError> {
         let held = self.base <= position && position + len as u64 <= self.base + self.filled as u64;
         if !held {
-            self.bytes.resize(len.max(SCAN_BUFFER), 0);
+            let wanted = len.max(SCAN_BUFFER.min(self.log.size() as usize));
+            self.bytes.resize(wanted, 0);
             self.base = position;
             self.filled = self
                 .log

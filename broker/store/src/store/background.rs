@@ -200,7 +200,10 @@ impl MessageStore {
         }
         checkpoint.confirm_phy_offset = 0;
         state.offsets.dispatched = dispatched;
-        state.offsets.synced = state.synced_dispatch.min(flushed);
+        // Recovery starts to read here. On a slave, `flushed` may lie inside a record.
+        if state.synced_dispatch <= flushed {
+            state.offsets.synced = state.synced_dispatch;
+        }
         state.offsets.last_phy = last_phy;
         state.offsets.queues = self.queues.count_on_disk() as u64;
         state.offsets.index_last_phy = self
