@@ -22,6 +22,8 @@ mod gateway;
 pub mod ha;
 mod master_services;
 pub mod registration;
+#[cfg(test)]
+mod simulation;
 mod state_log;
 
 pub use broker::{Broker, BrokerStartError};

@@ -456,6 +456,16 @@ impl SlaveSynchronizer {
     }
 }
 
+/// One round of a simulated slave.
+#[cfg(test)]
+pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), String> {
+    let mut synchronizer = SlaveSynchronizer {
+        client: node.client.clone(),
+        ..SlaveSynchronizer::new(Arc::clone(&node.broker))
+    };
+    synchronizer.round(master, true).await
+}
+
 /// Sends the master the offsets that consumers committed to this slave while the master was away,
 /// with the request that consumers use (15). A master of ours has already asked for them before it
 /// served; a stock master does not ask.

@@ -21,6 +21,8 @@ pub mod metadata_sync;
 mod metrics;
 pub(crate) mod peer;
 pub mod protocol;
+#[cfg(test)]
+pub(crate) mod simulation;
 mod slave;
 
 use std::io;

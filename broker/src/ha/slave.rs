@@ -326,7 +326,11 @@ async fn wait_persisted(node: &HaContext) -> Result<(), String> {
 
 /// Makes this log a beginning of the master's log: cuts off what the master does not have, or
 /// empties the log.
-async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(), String> {
+pub(super) async fn align(
+    node: &HaContext,
+    address: &str,
+    info: &HaPeerInfo,
+) -> Result<(), String> {
     let store = &node.broker.store;
     let (min, end) = (store.min_phy_offset(), store.written());
     if min == end {

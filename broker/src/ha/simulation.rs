@@ -1,0 +1,75 @@
+//! The decisions of replication as steps of [`crate::simulation`], which moves the log's bytes
+//! itself.
+
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+use broker_core::node::role::ReplicaRoleState;
+use remoting::{HostResolver, RemotingClient};
+
+use super::peer::{self, HaPeerInfo};
+use super::{HaContext, catch_up, metadata_sync, slave};
+
+/// The client of a simulated broker reaches its peer under any address.
+const PEER: &str = "peer";
+
+/// A broker, and its client for requests to the name server and the other broker of its group.
+pub(crate) struct HaSteps(HaContext);
+
+impl HaSteps {
+    pub(crate) fn new(broker: &Arc<BrokerState>, client: RemotingClient) -> Self {
+        Self(HaContext {
+            broker: Arc::clone(broker),
+            ha: Arc::default(),
+            client,
+            resolver: HostResolver::from_env(),
+        })
+    }
+
+    async fn peer_info(&self) -> HaPeerInfo {
+        let info = peer::fetch_peer_info(&self.0.client, PEER).await;
+        info.unwrap().unwrap()
+    }
+
+    /// On a slave: makes its log a beginning of the master's.
+    pub(crate) async fn align(&self) -> Result<(), String> {
+        slave::align(&self.0, PEER, &self.peer_info().await).await?;
+        self.0.broker.link.update(|link| link.refused = Some(false));
+        Ok(())
+    }
+
+    /// On a slave: one round of requests to the master. It waits if the slave lacks a part of the
+    /// log.
+    pub(crate) async fn sync_metadata(&self) {
+        metadata_sync::step(&self.0, PEER).await.unwrap();
+    }
+
+    /// On a master that starts: whether acknowledged messages may be missing.
+    pub(crate) fn may_have_lost(&self) -> bool {
+        let broker = &self.0.broker;
+        catch_up::may_have_lost(&broker.node.settings.raw, &broker.store)
+    }
+
+    /// On a master that starts: up to where it copies the slave's log back, if at all.
+    pub(crate) async fn prepare_recovery(&self) -> Option<u64> {
+        let info = self.peer_info().await;
+        let copies = info.confirmed > self.0.broker.store.written()
+            && catch_up::prepare_recovery(&self.0, PEER, &info)
+                .await
+                .unwrap();
+        copies.then_some(info.confirmed)
+    }
+
+    /// On a master that has its log: takes the rest from the slave and begins to serve.
+    pub(crate) async fn become_master(&self, lost: bool) {
+        let node = &self.0.broker.node;
+        let role = ReplicaRoleState::configured(&node.settings.raw);
+        // A synchronous master would wait for its slave to connect, which is a step of its own.
+        let without_waiting = ReplicaRoleState {
+            sync: false,
+            ..role.clone()
+        };
+        catch_up::become_master(&self.0, without_waiting, lost).await;
+        node.role.set(role);
+    }
+}

@@ -1,0 +1,356 @@
+//! Compares brokers with the model, and ends a history.
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use protocol::message::MessageRecordView;
+use store::{MessageStore, StoreStep};
+
+use super::history::History;
+use super::model::{
+    COMPACTED_TOPIC, Event, GROUPS, MAX_QUEUES, Name, ORDERED_GROUP, POP_GROUP, PULL_GROUP,
+    PULLED_QUEUES, QueueEntry, QueueKey, Setting, TOPICS, USER, all_queues, key_of,
+};
+use super::process::{BackgroundStep, SEGMENT_BYTES};
+use super::producers::{LONG_DELAY_MS, number_of};
+use crate::messaging::transaction_check;
+
+/// Whatever is not done after this many rounds of all background work never will be.
+const MAX_ROUNDS: u32 = 30;
+/// One history in this many ends with a backlog, to check that all queues are served.
+const HISTORIES_PER_BACKLOG: u32 = 16;
+
+impl History {
+    /// Checks the messages that have entered queues since the log ended at `begin`.
+    pub(super) fn observe_arrivals(&mut self, begin: u64) {
+        let now = self.environment.time.latest_ms();
+        for queue @ (topic, queue_id) in all_queues() {
+            let known = self.model.state.queue(queue).len() as i64;
+            let end = self.store().max_offset(topic, queue_id);
+            assert!(end >= known, "{queue:?} ends at {end} instead of {known}");
+            for offset in known..end {
+                let units = self.store().query_consume_queue(topic, queue_id, offset, 1);
+                let position = units[0].0.unsigned_abs();
+                assert!(position >= begin, "{queue:?} has an old record at {offset}");
+                let bytes = self.store().record_at(position).unwrap();
+                let number = number_of(&MessageRecordView::parse(&bytes).unwrap());
+                self.model.state.check_arrival(topic, number, now);
+                let exists = self.topics.get(topic).is_none_or(|count| queue_id < *count);
+                assert!(exists, "{number} enters {queue:?}, which is removed");
+                let record = position..position + bytes.len() as u64;
+                self.record(begin, Event::Arrived(queue, QueueEntry { number, record }));
+            }
+        }
+    }
+
+    /// Checks that each queue has its numbering and all messages that have not expired.
+    pub(super) fn check_queues(&self, store: &MessageStore) {
+        let (state, min) = (&self.model.state, store.min_phy_offset());
+        for queue @ (topic, queue_id) in all_queues() {
+            let entries = state.queue(queue);
+            let first = entries.partition_point(|entry| entry.record.start < min);
+            let range = store.min_offset(topic, queue_id)..store.max_offset(topic, queue_id);
+            let expected = first as i64..entries.len() as i64;
+            assert_eq!(range, expected, "the offsets of {queue:?}");
+            let units = store.query_consume_queue(topic, queue_id, range.start, entries.len());
+            let positions = units.iter().map(|(position, ..)| position.unsigned_abs());
+            let is_equal = positions.eq(entries[first..].iter().map(|entry| entry.record.start));
+            assert!(is_equal, "{queue:?} has {units:?} instead of {entries:?}");
+        }
+        for entry in state.queue((COMPACTED_TOPIC, 0)) {
+            let newest = state.newest_of_key(key_of(entry.number)).unwrap();
+            assert!(newest.record.start >= min, "the key of {newest:?} is lost");
+        }
+    }
+
+    /// Checks a broker that has applied the whole log.
+    fn check_state(&self, broker: &BrokerState) {
+        self.check_queues(&broker.store);
+        for queue @ (topic, queue_id) in PULLED_QUEUES {
+            let offset = broker.metadata.offsets.query(PULL_GROUP, topic, queue_id);
+            let allowed = self.model.state.offsets(queue);
+            assert!(
+                allowed.contains(&offset),
+                "the offset of {queue:?} is {offset:?}, not one of {allowed:?}"
+            );
+        }
+        let modes = GROUPS.map(|group| TOPICS.map(|topic| Setting::RequestMode(group, topic)));
+        let settings = (self.topics.keys().copied().map(Setting::QueuesOfTopic))
+            .chain(GROUPS.map(Setting::RetriesOfGroup))
+            .chain(modes.into_iter().flatten())
+            // A slave takes the users from the log when it becomes master.
+            .chain(
+                broker
+                    .node
+                    .is_master()
+                    .then_some(Setting::PasswordOfUser(USER)),
+            );
+        for setting in settings {
+            let (value, allowed) = (value_of(broker, setting), self.model.state.values(setting));
+            assert!(
+                allowed.contains(&value),
+                "{setting:?} is {value:?}, not one of {allowed:?}"
+            );
+        }
+    }
+
+    /// Checks a master that has started. Its offsets count from now on.
+    pub(super) fn check_recovered_state(&mut self) {
+        self.check_state(&self.master().state);
+        self.record(self.log_end(), Event::Restarted);
+        for queue @ (topic, queue_id) in PULLED_QUEUES {
+            let offsets = &self.master().state.metadata.offsets;
+            let offset = offsets.query(PULL_GROUP, topic, queue_id);
+            if self.model.state.offsets(queue).last() != Some(&offset) {
+                self.record(self.log_end(), Event::OffsetChanged(queue, offset));
+            }
+        }
+    }
+
+    /// Checks a slave that has caught up.
+    pub(super) fn check_slave(&mut self) {
+        self.note(format_args!("the slave is checked"));
+        self.check_state(&self.slave.as_ref().unwrap().state);
+    }
+
+    /// Ends all faults. Then everything must be delivered, files must go, and the brokers must come
+    /// to rest with equal logs.
+    pub(super) fn finish(&mut self) {
+        self.announce("end the faults");
+        self.master_volume.set_used_percent(0);
+        self.slave_volume.set_used_percent(0);
+        self.step_master(BackgroundStep::Store(StoreStep::Clean));
+        self.topics.extend(TOPICS.map(|topic| (topic, MAX_QUEUES)));
+        self.create_missing();
+        // Half of the histories meet retention with open transactions and leases.
+        if self.rng.bool() {
+            self.drain(self.now_ms());
+        }
+        self.check_retention();
+        self.environment.time.advance(LONG_DELAY_MS);
+        self.drain(i64::MAX);
+        self.check_rest();
+        if self.one_in(HISTORIES_PER_BACKLOG) {
+            self.announce("pop a backlog");
+            self.check_fairness();
+        }
+    }
+
+    /// Lets time pass, more in each round, and all threads work.
+    fn round(&mut self, number: u32) {
+        self.environment.time.advance(6_000 << number.min(7));
+        self.announce("a round");
+        for step in [
+            BackgroundStep::DelayLevels,
+            BackgroundStep::Timers,
+            BackgroundStep::Transactions,
+            BackgroundStep::Leases,
+            BackgroundStep::Store(StoreStep::Flush),
+            BackgroundStep::StateLog,
+        ] {
+            while self.step_master(step) {}
+        }
+    }
+
+    /// Lets the slave copy and apply everything.
+    pub(super) fn catch_up(&mut self) {
+        while self.environment.mode.has_slave && !self.is_slave_caught_up() {
+            self.reconnect();
+            self.transfer(u64::MAX);
+        }
+        self.step_slave(BackgroundStep::StateLog);
+        while self.step_slave(BackgroundStep::Timers) {}
+    }
+
+    /// Runs rounds with consumers that never fail, until they have everything that is due by then.
+    fn drain(&mut self, due_until: i64) {
+        for round in 0..MAX_ROUNDS {
+            self.round(round);
+            self.answer_checks();
+            for queue in PULLED_QUEUES {
+                while self.has_unpulled(queue) {
+                    self.pull_from(queue, 32, false);
+                }
+            }
+            for (group, topic) in popping_groups() {
+                while self.first_unpopped(group, topic).is_some() && self.consume(group, topic) {}
+            }
+            if self.first_unfinished(due_until).is_none() {
+                return;
+            }
+        }
+        panic!("{}", self.first_unfinished(due_until).unwrap());
+    }
+
+    /// Pops and acknowledges. Returns whether there were messages.
+    fn consume(&mut self, group: Name, topic: Name) -> bool {
+        let popped = self.pop_from(group, topic, 32);
+        self.acknowledge_all(&popped);
+        !popped.is_empty()
+    }
+
+    fn has_unpulled(&self, queue: QueueKey) -> bool {
+        let state = &self.model.state;
+        state.offsets(queue).last().unwrap().unwrap_or(0) < state.queue(queue).len() as i64
+    }
+
+    fn first_unpopped(&self, group: Name, topic: Name) -> Option<&QueueEntry> {
+        let (state, expired_below) = (&self.model.state, self.model.expired_below);
+        let mut entries = (0..MAX_QUEUES).flat_map(|id| state.queue((topic, id)));
+        entries.find(|entry| state.must_pop(group, entry, expired_below))
+    }
+
+    fn first_unfinished(&self, due_until: i64) -> Option<String> {
+        for ((topic, number), delivery) in &self.model.state.deliveries {
+            if delivery.arrived < delivery.least && delivery.due <= due_until {
+                return Some(format!("{number} never enters {topic}: {delivery:?}"));
+            }
+        }
+        popping_groups().find_map(|(group, topic)| {
+            let entry = self.first_unpopped(group, topic)?;
+            Some(format!("{group} never gets {entry:?} of {topic}"))
+        })
+    }
+
+    /// Nothing keeps an expired file for long, whether or not the disk is full.
+    fn check_retention(&mut self) {
+        let end = self.log_end() - self.log_end() % SEGMENT_BYTES;
+        let percent = self.choose(&[0, 93]);
+        self.announce(&format!("expire all files before {end} at {percent} %"));
+        self.master_volume.set_used_percent(percent);
+        let mut round = 0;
+        while self.store().min_phy_offset() < end {
+            assert!(
+                round < MAX_ROUNDS,
+                "the master has {}",
+                keepers(&self.master().state)
+            );
+            self.expire_before(end, true);
+            self.round(round);
+            round += 1;
+        }
+        self.master_volume.set_used_percent(0);
+        self.step_master(BackgroundStep::Store(StoreStep::Clean));
+        self.catch_up();
+        if self.environment.time.was_set_back() {
+            // A slave may count delivered timer messages as waiting until the next one is due.
+            return;
+        }
+        let keeps_file = |history: &Self| {
+            let slave = history.slave.as_ref();
+            slave.is_some_and(|slave| slave.state.store.min_phy_offset() < end)
+        };
+        while keeps_file(self) {
+            assert!(
+                round < 2 * MAX_ROUNDS,
+                "the slave has {}",
+                keepers(&self.slave.as_ref().unwrap().state)
+            );
+            self.expire_before(end, false);
+            if round > 0 && keeps_file(self) {
+                self.round(round);
+                self.catch_up();
+            }
+            round += 1;
+        }
+    }
+
+    /// Nothing comes again, nothing stays in memory, and an idle broker appends nothing.
+    fn check_rest(&mut self) {
+        let mut quiet_rounds = 0;
+        for round in 0.. {
+            assert!(round < MAX_ROUNDS, "an idle master keeps appending");
+            let begin = self.log_end();
+            self.round(round);
+            self.answer_checks();
+            if round == 0 || self.has_leases() {
+                for (group, topic) in popping_groups() {
+                    while self.consume(group, topic) {}
+                }
+            }
+            let is_quiet = self.log_end() == begin;
+            quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
+            if quiet_rounds == 2 {
+                break;
+            }
+        }
+        let master = &self.master().state;
+        let half_messages = master.store.max_offset(TRANS_HALF_TOPIC, 0);
+        assert_eq!(master.half_messages.count(half_messages), 0, "open");
+        assert_eq!(master.timers.undelivered(), Some(0), "timer messages");
+        assert!(!self.has_leases(), "leases are left");
+        self.check_state(master);
+        self.catch_up();
+        assert!(self.pending.is_empty(), "a request is never answered");
+        if let Some(slave) = &self.slave {
+            let (master, slave) = (&self.master().state, &slave.state);
+            assert!(slave.state_log.is_attached());
+            let from = master
+                .store
+                .min_phy_offset()
+                .max(slave.store.min_phy_offset());
+            let is_equal = log_from(&master.store, from) == log_from(&slave.store, from);
+            assert!(is_equal, "the logs differ");
+            for (group, topic) in popping_groups() {
+                let offsets = |of: &BrokerState| of.metadata.offsets.offsets(group, topic);
+                assert_eq!(offsets(slave), offsets(master), "{group} on {topic}");
+            }
+        }
+    }
+
+    fn has_leases(&self) -> bool {
+        self.master().state.leases.all().iter().any(|leases| {
+            let queues = &leases.lock().unwrap().queues;
+            queues.values().any(|queue| queue.batches() > 0)
+        })
+    }
+}
+
+fn value_of(broker: &BrokerState, setting: Setting) -> Option<String> {
+    let metadata = &broker.metadata;
+    Some(match setting {
+        Setting::QueuesOfTopic(topic) => metadata
+            .topics
+            .get(topic)?
+            .config
+            .read_queue_nums
+            .to_string(),
+        Setting::RetriesOfGroup(group) => metadata.groups.find(group)?.retry_max_times.to_string(),
+        Setting::RequestMode(group, topic) => metadata.request_modes.get(topic, group)?.mode,
+        Setting::PasswordOfUser(user) => metadata.users.find(user)?.user.password.clone(),
+    })
+}
+
+/// Which services keep the oldest file of the log.
+fn keepers(broker: &BrokerState) -> String {
+    let min = broker.store.min_phy_offset();
+    let file = min..min + SEGMENT_BYTES;
+    let keepers = [
+        ("delay levels", broker.schedule.can_release(file.end)),
+        ("timers", broker.timers.can_release(file.clone())),
+        (
+            "transactions",
+            transaction_check::can_release(broker, &file),
+        ),
+        ("state log", broker.state_log.can_release(&file)),
+    ];
+    let names = keepers.iter().filter(|(_, agrees)| !agrees);
+    format!(
+        "{file:?}, kept by {:?}",
+        Vec::from_iter(names.map(|(name, _)| name))
+    )
+}
+
+/// Each group that pops, with each topic.
+fn popping_groups() -> impl Iterator<Item = (Name, Name)> {
+    let groups = [POP_GROUP, ORDERED_GROUP].into_iter();
+    groups.flat_map(|group| TOPICS.map(|topic| (group, topic)))
+}
+
+pub(super) fn log_from(store: &MessageStore, position: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while position + (bytes.len() as u64) < store.written() {
+        let at = position + bytes.len() as u64;
+        store.read_range(at, usize::MAX, &mut bytes).unwrap();
+    }
+    bytes
+}

@@ -1,0 +1,438 @@
+//! Faults, and the starts that follow them.
+//!
+//! The master starts again within the operation that has ended it. All other faults last until a
+//! later operation ends them, so they overlap.
+
+use std::sync::Arc;
+
+use broker_core::delay::delivery::{DueMessageDestination, EscapeBridge, EscapeMessage};
+use config::broker::{BrokerRole, FlushDiskType};
+use parking_lot::Mutex;
+use protocol::body::{HeartbeatData, ProducerData};
+use protocol::{RemotingCommand, request_code};
+use store::StoreStep;
+
+use super::history::History;
+use super::link::{copy_log, ha_steps};
+use super::model::{Event, MessageNumber, Name, Setting, all_queues};
+use super::process::{BackgroundStep, SimulatedBroker};
+use super::producers::{PRODUCER_GROUP, number_of};
+use crate::ha::metadata_sync;
+
+/// What a fault of the master may take from the end of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AllowedLoss {
+    Nothing,
+    Unacknowledged,
+    Anything,
+}
+
+/// Takes all messages that an acting slave sends: topic, number, and whether it is a half message.
+#[derive(Default)]
+struct OtherMaster(Mutex<Vec<(Name, MessageNumber, bool)>>);
+
+impl EscapeBridge for OtherMaster {
+    fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), String>> {
+        let take = |message: &EscapeMessage<'_>| {
+            let (topic, _) = all_queues().find(|(of, _)| *of == message.topic).unwrap();
+            let number = number_of(&message.record);
+            self.0.lock().push((topic, number, message.half));
+            Ok(())
+        };
+        messages.iter().map(take).collect()
+    }
+}
+
+impl History {
+    /// Starts a new group. Its log begins with a snapshot, which is on all disks.
+    pub(super) fn install(&mut self) {
+        self.start_master(0, AllowedLoss::Anything, false);
+        self.set_request_mode();
+        self.step_master(BackgroundStep::Store(StoreStep::Flush));
+        self.reconnect();
+        self.transfer(u64::MAX);
+    }
+
+    /// Returns where the log ended.
+    fn end_master(&mut self) -> u64 {
+        let end = self.log_end();
+        self.pending.clear();
+        self.environment.link.close();
+        self.environment.finish_tasks();
+        self.master.take().unwrap().kill();
+        end
+    }
+
+    fn start_slave(&mut self) {
+        if self.slave.is_none() && self.environment.mode.has_slave {
+            self.note(format_args!("the slave starts"));
+            let role = BrokerRole::Slave;
+            let slave = SimulatedBroker::start(&self.environment, &self.slave_volume, role);
+            self.slave = Some(slave);
+        }
+    }
+
+    fn kill_slave(&mut self) {
+        self.environment.link.close();
+        if let Some(slave) = self.slave.take() {
+            slave.kill();
+        }
+    }
+
+    /// Lets the master recover its log and serve. Returns where the recovered log ends.
+    fn recover_master(&mut self, asks_slave: bool) -> u64 {
+        if let Some(slave) = self.slave.as_mut().filter(|_| asks_slave) {
+            // A start takes longer than the interval of this step.
+            slave.step(BackgroundStep::StateLog);
+        }
+        let (environment, mode) = (&self.environment, self.environment.mode);
+        let mut master = SimulatedBroker::start(environment, &self.master_volume, mode.master_role);
+        let store = Arc::clone(&master.state.store);
+        let end;
+        if mode.has_slave {
+            let slave = self.slave.as_ref().filter(|_| asks_slave);
+            let steps = ha_steps(&master, slave);
+            let lost = steps.may_have_lost();
+            if let Some(slave) = slave
+                && let Some(until) = environment.complete(steps.prepare_recovery())
+            {
+                copy_log(&slave.state.store, &store, until);
+            }
+            end = store.appended();
+            environment.complete(steps.become_master(lost));
+        } else {
+            end = store.appended();
+            master.state.prepare_to_lead();
+        }
+        master.deliver_to(Some(DueMessageDestination::OwnLog));
+        self.master = Some(master);
+        end
+    }
+
+    /// Starts the master and checks what it has. Its log ended at `former_end`.
+    fn start_master(&mut self, former_end: u64, allowed: AllowedLoss, asks_slave: bool) {
+        self.environment.time.advance(self.rng.i64(1..3_000));
+        let end = self.recover_master(asks_slave);
+        self.note(format_args!(
+            "the master has {end} of {former_end}, may lose {allowed:?}, asks its slave: {asks_slave}"
+        ));
+        let required = match allowed {
+            AllowedLoss::Nothing => former_end,
+            AllowedLoss::Unacknowledged => self.model.acknowledged_end,
+            AllowedLoss::Anything => 0,
+        };
+        assert!(end >= required, "acknowledged records are lost");
+        assert!(end <= former_end, "lost records are back");
+        if end < former_end {
+            self.forget_after(end);
+        }
+        self.check_recovered_state();
+        self.create_missing();
+        if end < former_end {
+            self.mark_new_history();
+        }
+        let heartbeat = HeartbeatData {
+            client_id: "client".to_owned(),
+            producer_data_set: vec![ProducerData {
+                group_name: PRODUCER_GROUP.to_owned(),
+            }],
+            ..HeartbeatData::default()
+        };
+        let request = RemotingCommand::request(request_code::HEART_BEAT).json_body(&heartbeat);
+        assert!(self.call(request).is_success());
+        if asks_slave {
+            self.reconnect();
+        }
+    }
+
+    /// The log has lost everything behind this position.
+    fn forget_after(&mut self, end: u64) {
+        let lost = self.model.truncate(end);
+        self.backup_end.take_if(|backup_end| *backup_end > end);
+        // Positions and offsets will be used again, so handles could name other messages.
+        self.popped.clear();
+        self.producers.prepared.clear();
+        for (event, is_torn) in lost {
+            if is_torn {
+                self.repeat_deletion(&event);
+            }
+            // A former master cannot take these back: it has removed queues or saved its users.
+            let is_final = matches!(
+                event,
+                Event::TopicDeleted(_)
+                    | Event::GroupDeleted(_)
+                    | Event::Configured(Setting::PasswordOfUser(_), _)
+            );
+            if is_final && self.slave.is_none() {
+                self.slave_volume.clear();
+            }
+        }
+    }
+
+    /// Syncs a record that the slave cannot have. Otherwise the master could copy the lost part of
+    /// the log back at its next start, and the model would have to remember several histories.
+    fn mark_new_history(&mut self) {
+        if self.environment.mode.has_slave {
+            self.set_request_mode();
+            self.step_master(BackgroundStep::Store(StoreStep::Flush));
+            self.slave_lacks_until = Some(self.log_end());
+        }
+    }
+
+    pub(super) fn stop_master(&mut self) {
+        let begin = self.log_end();
+        self.master.as_mut().unwrap().close();
+        self.record(begin, Event::OffsetsLogged);
+        self.kill_master();
+    }
+
+    pub(super) fn kill_master(&mut self) {
+        let asks_slave = self.environment.link.is_flowing() || self.rng.bool();
+        let asks_slave = asks_slave && self.slave.is_some();
+        let end = self.end_master();
+        self.start_master(end, AllowedLoss::Nothing, asks_slave);
+    }
+
+    pub(super) fn cut_master_power(&mut self) {
+        let mode = self.environment.mode;
+        let end = self.end_master();
+        self.master_volume.cut_power(self.rng.u64(..));
+        // A synchronous master does not serve before its slave answers.
+        if mode.is_sync_pair() {
+            self.start_slave();
+        }
+        let asks_slave = mode.is_sync_pair() || self.slave.is_some() && self.rng.bool();
+        let is_replicated = mode.is_sync_pair() && self.slave_lacks_until.is_none();
+        let allowed = if is_replicated || mode.flush == FlushDiskType::SyncFlush {
+            AllowedLoss::Unacknowledged
+        } else {
+            AllowedLoss::Anything
+        };
+        self.start_master(end, allowed, asks_slave);
+    }
+
+    /// What the group may lose with the master's volume; `None` if the slave cannot replace it.
+    fn allowed_loss_of_volume(&self) -> Option<AllowedLoss> {
+        let mode = self.environment.mode;
+        let allowed = if mode.is_sync_pair() {
+            AllowedLoss::Unacknowledged
+        } else {
+            AllowedLoss::Anything
+        };
+        (mode.has_slave && self.slave_lacks_until.is_none()).then_some(allowed)
+    }
+
+    /// Otherwise a power cut could leave a log without a snapshot, whose state comes from the JSON
+    /// files. The model does not know these.
+    fn sync_copied_log(&mut self) {
+        self.step_master(BackgroundStep::Store(StoreStep::Flush));
+    }
+
+    pub(super) fn empty_master_volume(&mut self) {
+        if let Some(allowed) = self.allowed_loss_of_volume() {
+            let end = self.end_master();
+            self.master_volume.clear();
+            self.start_slave();
+            self.start_master(end, allowed, true);
+            self.sync_copied_log();
+        }
+    }
+
+    /// A person swaps the roles. The former master starts later, as the slave.
+    pub(super) fn promote_slave(&mut self) {
+        if let Some(allowed) = self.allowed_loss_of_volume() {
+            let end = self.end_master();
+            self.kill_slave();
+            std::mem::swap(&mut self.master_volume, &mut self.slave_volume);
+            self.start_master(end, allowed, false);
+            self.sync_copied_log();
+        }
+    }
+
+    pub(super) fn restore(&mut self) {
+        if self.backup_end.is_some() {
+            let end = self.end_master();
+            self.kill_slave();
+            self.slave_volume.clear();
+            self.master_volume.copy_backup_from(&self.backup);
+            self.model.acknowledged_end = self.backup_end.unwrap();
+            self.start_master(end, AllowedLoss::Unacknowledged, false);
+            self.slave_lacks_until = Some(self.log_end());
+        }
+    }
+
+    /// The master is killed, and a slave that has all of its log sends what falls due to another
+    /// group. The master must not deliver that again.
+    pub(super) fn let_slave_act(&mut self) {
+        if !self.environment.link.is_flowing() {
+            return;
+        }
+        self.transfer(u64::MAX);
+        if !self.is_slave_caught_up() {
+            return;
+        }
+        self.step_slave(BackgroundStep::StateLog);
+        let end = self.end_master();
+        self.environment.time.advance(self.rng.i64(0..10_000));
+        let (slave, other) = (self.slave.as_mut().unwrap(), Arc::<OtherMaster>::default());
+        let client = slave.state.node.client();
+        let merged = metadata_sync::merge_slave_progress(&slave.state, &client, &[]);
+        self.environment.complete(merged);
+        slave.deliver_to(Some(DueMessageDestination::OtherMasters(other.clone())));
+        for step in [
+            BackgroundStep::DelayLevels,
+            BackgroundStep::Timers,
+            BackgroundStep::Transactions,
+        ] {
+            while slave.step(step) {}
+        }
+        slave.deliver_to(None);
+        let now = self.environment.time.latest_ms();
+        if self.one_in(3) {
+            self.master_volume.clear();
+        }
+        self.start_master(end, AllowedLoss::Nothing, true);
+        // Until these steps have logged it, another fault would repeat the slave's deliveries.
+        for step in [
+            BackgroundStep::Timers,
+            BackgroundStep::Transactions,
+            BackgroundStep::StateLog,
+        ] {
+            self.step_master(step);
+        }
+        for (topic, number, is_half) in other.0.lock().drain(..) {
+            let state = &self.model.state;
+            if is_half {
+                let delivery = state.deliveries.get(&(topic, number));
+                let is_open = delivery.is_some_and(|delivery| !delivery.is_decided);
+                assert!(is_open, "{number} is handed over, but it is not open");
+            } else {
+                state.check_arrival(topic, number, now);
+            }
+            self.record(end, Event::Escaped(topic, number));
+        }
+        self.sync_copied_log();
+        self.catch_up();
+    }
+
+    pub(super) fn fail_slave(&mut self) {
+        if self.slave.is_none() {
+            return;
+        }
+        self.kill_slave();
+        let fault = self.choose(&["kill", "power cut", "empty volume"]);
+        self.note(format_args!("{fault}"));
+        match fault {
+            "power cut" => self.slave_volume.cut_power(self.rng.u64(..)),
+            "empty volume" => self.slave_volume.clear(),
+            _ => return,
+        }
+        self.slave_lacks_until = Some(self.log_end());
+    }
+
+    /// The connection closes, or nothing gets through, as if the slave were frozen.
+    pub(super) fn partition(&mut self) {
+        if self.rng.bool() {
+            self.environment.link.close();
+        } else {
+            self.environment.link.set_stalled(true);
+        }
+    }
+
+    /// Ends a partition, and starts the slave if it is down.
+    pub(super) fn reconnect(&mut self) {
+        let link = self.environment.link.clone();
+        link.set_stalled(false);
+        if link.is_connected() || !self.environment.mode.has_slave {
+            return;
+        }
+        self.start_slave();
+        let (master, slave) = (self.master(), self.slave.as_ref().unwrap());
+        let before = slave.state.store.written();
+        let aligned = self
+            .environment
+            .complete(ha_steps(slave, Some(master)).align());
+        let after = slave.state.store.written();
+        if let Err(reason) = &aligned {
+            assert_eq!(slave.state.link.status().refused, Some(true), "{reason}");
+        }
+        // What the slave has cut off may be the copies for which it has deleted a file.
+        let min = slave.state.store.min_phy_offset();
+        let lacks_files = after < before && min > self.store().min_phy_offset();
+        if aligned.is_err() || lacks_files {
+            self.note(format_args!("a person empties the slave's volume"));
+            self.kill_slave();
+            self.slave_volume.clear();
+            self.slave_lacks_until = Some(self.log_end());
+            return self.reconnect();
+        }
+        link.connect(&master.state, &slave.state);
+        self.note(format_args!(
+            "the slave has {before} and follows from {after}"
+        ));
+        if after > before {
+            self.slave_lacks_until = Some(self.log_end());
+        }
+        self.end_step(self.log_end());
+    }
+
+    /// At 87 % files are deleted before their time, and at 93 % producers are refused, too.
+    pub(super) fn fill_disk(&mut self) {
+        let percent = self.choose(&[87, 93, 93]);
+        let on_master = self.slave.is_none() || !self.one_in(3);
+        let volume = [&self.slave_volume, &self.master_volume][usize::from(on_master)];
+        let percent = if volume.used_percent() == 0 {
+            percent
+        } else {
+            0
+        };
+        volume.set_used_percent(percent);
+        self.note(format_args!("{percent} %, on the master: {on_master}"));
+        self.clean(on_master);
+    }
+
+    pub(super) fn expire_files(&mut self) {
+        let position = self.rng.u64(..=self.log_end());
+        let on_master = self.slave.is_none() || !self.one_in(3);
+        self.note(format_args!(
+            "before {position}, on the master: {on_master}"
+        ));
+        self.expire_before(position, on_master);
+    }
+
+    pub(super) fn expire_before(&mut self, position: u64, on_master: bool) {
+        let (broker, volume) = if on_master {
+            (&self.master, &self.master_volume)
+        } else {
+            (&self.slave, &self.slave_volume)
+        };
+        volume.age_log_before(position);
+        broker.as_ref().unwrap().state.store.delete_expired_now();
+        self.clean(on_master);
+    }
+
+    /// The compaction thread answers the first round of retention, and asks for a second one.
+    fn clean(&mut self, on_master: bool) {
+        for step in [
+            BackgroundStep::Store(StoreStep::Flush),
+            BackgroundStep::Store(StoreStep::Clean),
+            BackgroundStep::Compaction,
+            BackgroundStep::Store(StoreStep::Clean),
+        ] {
+            if on_master {
+                self.step_master(step);
+            } else {
+                self.step_slave(step);
+            }
+        }
+    }
+
+    pub(super) fn set_clock(&mut self) {
+        let ms = self.choose(&[-600_000, -20_000, -1_500, 20_000, 600_000]);
+        self.note(format_args!("by {ms} ms"));
+        self.environment.time.jump(ms);
+        if ms < 0 {
+            self.record(self.log_end(), Event::ClockSetBack(self.now_ms()));
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! The network between a master and its slave: the stream of the log, and requests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use broker_core::BrokerState;
+use broker_core::replication::replicas::{InSyncPolicy, SlaveReplica};
+use parking_lot::Mutex;
+use protocol::body::{BrokerData, ClusterInfo};
+use protocol::{RemotingCommand, request_code, response_code};
+use remoting::RemotingClient;
+use store::MessageStore;
+
+use super::process::{BROKER_NAME, SimulatedBroker};
+use crate::ha::simulation::HaSteps;
+
+/// The replication steps of a broker that reaches this peer, or none.
+pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>) -> HaSteps {
+    // The name server lists only a peer that can be reached.
+    let address = peer.map(|peer| (1, peer.state.node.address().to_owned()));
+    let connection = peer.map(|peer| peer.connection.clone());
+    let transport = move |request: RemotingCommand| {
+        if request.code != request_code::GET_BROKER_CLUSTER_INFO {
+            return connection.as_ref().unwrap().request(request);
+        }
+        let group = BrokerData {
+            broker_addrs: address.clone().into_iter().collect(),
+            ..BrokerData::default()
+        };
+        let cluster = ClusterInfo {
+            broker_addr_table: BTreeMap::from([(BROKER_NAME.to_owned(), group)]),
+            ..ClusterInfo::default()
+        };
+        let response = RemotingCommand::response(response_code::SUCCESS).json_body(&cluster);
+        Box::pin(std::future::ready(Ok(response)))
+    };
+    HaSteps::new(
+        &broker.state,
+        RemotingClient::in_process(Box::new(transport)),
+    )
+}
+
+/// Appends the bytes of another log up to this position, which may lie inside a record.
+pub(super) fn copy_log(from: &MessageStore, to: &MessageStore, until: u64) {
+    while to.appended() < until {
+        let (at, mut bytes) = (to.appended(), Vec::new());
+        from.read_range(at, (until - at) as usize, &mut bytes)
+            .unwrap();
+        to.append_raw(at, &bytes).unwrap();
+        to.drive();
+        assert_eq!(to.poisoned(), None);
+    }
+}
+
+struct ReplicationLink {
+    master: Arc<BrokerState>,
+    slave: Arc<BrokerState>,
+    replica: Arc<SlaveReplica>,
+    /// Nothing gets through, but the master still counts on its slave.
+    is_stalled: bool,
+}
+
+impl ReplicationLink {
+    /// Lets the master answer what has waited for the slave.
+    fn report(&self) {
+        let BrokerState {
+            node,
+            store,
+            replicas,
+            acks,
+            ..
+        } = &*self.master;
+        let position = self.slave.store.written();
+        self.replica.acked.store(position, Ordering::Release);
+        replicas.evaluate(store.written(), &InSyncPolicy::new(&node.config()));
+        acks.release_replicated(&store.watermarks(), replicas.replicated_position());
+    }
+}
+
+/// The connection of the slave, while it has one.
+#[derive(Clone, Default)]
+pub(super) struct SharedLink(Arc<Mutex<Option<ReplicationLink>>>);
+
+impl SharedLink {
+    /// The slave's log must be a beginning of the master's.
+    pub(super) fn connect(&self, master: &Arc<BrokerState>, slave: &Arc<BrokerState>) {
+        let link = ReplicationLink {
+            replica: Arc::new(SlaveReplica::new(slave.node.listen_address(), 0, 0)),
+            master: Arc::clone(master),
+            slave: Arc::clone(slave),
+            is_stalled: false,
+        };
+        master.replicas.add(Arc::clone(&link.replica));
+        link.report();
+        *self.0.lock() = Some(link);
+    }
+
+    pub(super) fn close(&self) {
+        if let Some(link) = self.0.lock().take() {
+            link.master.replicas.remove(&link.replica);
+            link.report();
+        }
+    }
+
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        if let Some(link) = &mut *self.0.lock() {
+            link.is_stalled = is_stalled;
+        }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.0.lock().is_some()
+    }
+
+    pub(super) fn is_flowing(&self) -> bool {
+        self.0.lock().as_ref().is_some_and(|link| !link.is_stalled)
+    }
+
+    /// Copies at most this many bytes to the slave. The connection closes if the master has deleted
+    /// them.
+    pub(super) fn transfer(&self, bytes: u64) {
+        let guard = self.0.lock();
+        let Some(link) = guard.as_ref().filter(|link| !link.is_stalled) else {
+            return;
+        };
+        let (from, to) = (&link.master.store, &link.slave.store);
+        if to.appended() < from.min_phy_offset() {
+            drop(guard);
+            return self.close();
+        }
+        let until = from.written().min(to.appended().saturating_add(bytes));
+        copy_log(from, to, until);
+        link.report();
+    }
+}

@@ -1,0 +1,99 @@
+//! A deterministic simulation of a broker group, checked against a reference model.
+//!
+//! A simulated broker is the real state, request dispatcher, services and store, without sockets
+//! and without background threads. A seed chooses the mode, and then one operation after the other:
+//! a request, a step of background work, some bytes for the slave, or a fault. Then the faults end
+//! and everything must drain. The same seed always gives the same history.
+//!
+//! * [`machine`]: time, and a disk with power cuts.
+//! * [`process`]: a running broker. [`link`]: replication between two of them.
+//! * [`model`]: what the group must contain, for each prefix of its log.
+//! * [`history`]: the table of operations, and the loop that draws from it.
+//! * [`producers`], [`consumers`], [`admin`], [`faults`]: the operations.
+//! * [`checks`]: comparisons of a broker with the model, and the end of a history.
+//!
+//! `SIMULATION_SEEDS=from..to` selects other seeds.
+
+mod admin;
+mod checks;
+mod consumers;
+mod faults;
+mod history;
+mod link;
+mod machine;
+mod model;
+mod process;
+mod producers;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use parking_lot::Mutex;
+
+use self::history::History;
+
+const SEEDS: Range<u64> = 0..600;
+/// No further seeds are tried after this many have failed.
+const MAX_FAILURES: usize = 20;
+
+/// Returns the trace of a history, and why it has failed.
+fn run(seed: u64) -> (Vec<String>, Option<String>) {
+    let mut history = History::new(seed);
+    let failure = catch_unwind(AssertUnwindSafe(|| history.run())).err();
+    let reason = failure.map(|panic| match panic.downcast::<String>() {
+        Ok(text) => *text,
+        Err(panic) => panic.downcast_ref::<&str>().unwrap_or(&"?").to_string(),
+    });
+    (std::mem::take(&mut history.trace), reason)
+}
+
+fn selected_seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("SIMULATION_SEEDS") else {
+        return SEEDS;
+    };
+    let (from, to) = text.split_once("..").expect("SIMULATION_SEEDS=from..to");
+    from.parse().unwrap()..to.parse().unwrap()
+}
+
+#[test]
+fn every_history_keeps_the_promises_of_its_mode() {
+    let seeds = Mutex::new(selected_seeds());
+    let failures = Mutex::new(BTreeMap::new());
+    let next_seed = || {
+        let goes_on = failures.lock().len() < MAX_FAILURES;
+        seeds.lock().next().filter(|_| goes_on)
+    };
+    let work = || {
+        while let Some(seed) = next_seed() {
+            if let (trace, Some(reason)) = run(seed) {
+                failures.lock().insert(seed, (trace, reason));
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    let failures = failures.into_inner();
+    let Some((seed, (trace, _))) = failures.first_key_value() else {
+        return;
+    };
+    println!("The history of seed {seed}:\n{}", trace.join("\n"));
+    for (seed, (_, reason)) in &failures {
+        println!("seed {seed}: {}", reason.replace('\n', " "));
+    }
+    let next = seed + 1;
+    panic!("replay with SIMULATION_SEEDS={seed}..{next} cargo test -p broker --lib every_history");
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in 0..24 {
+        let ((first, _), (second, _)) = (run(seed), run(seed));
+        let difference = first.iter().zip(&second).find(|(a, b)| a != b);
+        assert_eq!(difference, None, "seed {seed}");
+        assert_eq!(first.len(), second.len(), "seed {seed}");
+    }
+}

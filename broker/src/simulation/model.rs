@@ -1,0 +1,456 @@
+//! The reference model: what clients may and must see.
+//!
+//! Each event is kept with the part of the log that its step has appended. If a fault takes the end
+//! of the log, the model is computed again from the events of the remaining part. A step that is
+//! cut in the middle is *torn*, and only there may its effects be missing or repeated.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+pub(super) type Name = &'static str;
+/// The number of a message, with which its body begins.
+pub(super) type MessageNumber = u32;
+pub(super) type QueueKey = (Name, i32);
+
+/// The topics that all groups consume, and that are deleted and changed.
+pub(super) const TOPICS: [Name; 2] = ["A", "B"];
+pub(super) const MAX_QUEUES: i32 = 2;
+pub(super) const COMPACTED_TOPIC: Name = "C";
+pub(super) const LIGHT_QUEUE: Name = "%LMQ%light";
+
+pub(super) const PULL_GROUP: Name = "puller";
+pub(super) const POP_GROUP: Name = "popper";
+pub(super) const ORDERED_GROUP: Name = "ordered";
+pub(super) const GROUPS: [Name; 3] = [PULL_GROUP, POP_GROUP, ORDERED_GROUP];
+/// A timer message is delivered with its slot, at most this long after its time.
+const TIMER_SLACK_MS: i64 = 1_000;
+
+pub(super) const USER: Name = "alice";
+/// After this many retries a message is a dead letter.
+pub(super) const MAX_RETRIES: i32 = 2;
+
+pub(super) const PULL_RETRIES: Name = "%RETRY%puller";
+pub(super) const PULL_DEAD_LETTERS: Name = "%DLQ%puller";
+/// The retry topics of [`POP_GROUP`], in the order of [`TOPICS`].
+pub(super) const POP_RETRIES: [Name; 2] = ["%RETRY%popper_A", "%RETRY%popper_B"];
+const POP_DEAD_LETTERS: [(Name, Name); 2] =
+    [("%DLQ%popper", POP_GROUP), ("%DLQ%ordered", ORDERED_GROUP)];
+
+/// The queues that [`PULL_GROUP`] reads.
+pub(super) const PULLED_QUEUES: [QueueKey; 6] = [
+    (TOPICS[0], 0),
+    (TOPICS[0], 1),
+    (TOPICS[1], 0),
+    (TOPICS[1], 1),
+    (COMPACTED_TOPIC, 0),
+    (PULL_RETRIES, 0),
+];
+
+/// All queues that clients can read.
+pub(super) fn all_queues() -> impl Iterator<Item = QueueKey> {
+    let dead_letters = POP_DEAD_LETTERS.map(|(topic, _)| topic);
+    let others = [[LIGHT_QUEUE, PULL_DEAD_LETTERS], POP_RETRIES, dead_letters];
+    let others = others.into_iter().flatten().map(|topic| (topic, 0));
+    PULLED_QUEUES.into_iter().chain(others)
+}
+
+pub(super) fn pop_retries_of(topic: Name) -> Name {
+    POP_RETRIES[usize::from(topic == TOPICS[1])]
+}
+
+/// The key of a message in the compacted topic.
+pub(super) fn key_of(number: MessageNumber) -> u32 {
+    number % 3
+}
+
+/// A message in a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct QueueEntry {
+    pub(super) number: MessageNumber,
+    /// Its place in the log.
+    pub(super) record: Range<u64>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    /// The log has a message that must enter this topic, but not before this time.
+    Sent(Name, MessageNumber, i64),
+    /// The log has a half message, which its producer will commit or roll back.
+    Prepared(Name, MessageNumber, Decision),
+    Decided(Name, MessageNumber, Decision),
+    Recalled(Name, MessageNumber),
+    Arrived(QueueKey, QueueEntry),
+    /// An acting slave has sent a waiting message to another master.
+    Escaped(Name, MessageNumber),
+    /// The offset of [`PULL_GROUP`] is this one now, but perhaps not in the log.
+    OffsetChanged(QueueKey, Option<i64>),
+    OffsetsLogged,
+    /// The group has the message on lease until this time.
+    Popped(Name, MessageNumber, i64),
+    Acknowledged(Name, MessageNumber),
+    /// The group has popped from this queue, which ends a reset.
+    Visited(Name, QueueKey),
+    /// The wall clock shows this time again.
+    ClockSetBack(i64),
+    /// The master has lost what was only in its memory.
+    Restarted,
+    /// The group continues at this offset.
+    Reset(Name, QueueKey, i64),
+    /// The setting has this value now, or none.
+    Configured(Setting, Option<String>),
+    TopicDeleted(Name),
+    GroupDeleted(Name),
+}
+
+/// Something that an administrator decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Setting {
+    QueuesOfTopic(Name),
+    RetriesOfGroup(Name),
+    /// Of a group on a topic.
+    RequestMode(Name, Name),
+    PasswordOfUser(Name),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    Commit,
+    Rollback,
+}
+
+/// How often a message must and may enter a topic.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Delivery {
+    pub(super) least: u32,
+    pub(super) most: u32,
+    pub(super) arrived: u32,
+    /// The first arrival must not be before this time.
+    pub(super) not_before: i64,
+    /// The last one is due at this time.
+    pub(super) due: i64,
+    is_transaction: bool,
+    /// The clock was set back to before its time. A broker that indexes the timer messages anew
+    /// cannot know that it was delivered.
+    may_be_due_again: bool,
+    pub(super) is_decided: bool,
+}
+
+/// What a group that pops has done with a message.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PopStatus {
+    leased_until: i64,
+    /// It is acknowledged, or a dead letter.
+    is_done: bool,
+    /// A reset has passed it.
+    is_skipped: bool,
+    /// The group may have several copies of it.
+    may_repeat: bool,
+    /// Position of its newest copy in a retry topic.
+    retry_position: u64,
+}
+
+/// The state that follows from a list of events.
+#[derive(Default)]
+pub(super) struct ReferenceState {
+    /// Without the messages of deleted topics.
+    pub(super) deliveries: BTreeMap<(Name, MessageNumber), Delivery>,
+    queues: BTreeMap<QueueKey, Vec<QueueEntry>>,
+    /// The offsets of [`PULL_GROUP`]: the last one that is in the log, and all later ones.
+    offsets: BTreeMap<QueueKey, Vec<Option<i64>>>,
+    /// Resets of groups that pop, with whether a pop has ended them. Until that is in the log, a
+    /// restart repeats them.
+    resets: BTreeMap<(Name, QueueKey), (i64, bool)>,
+    /// By group and message.
+    pops: BTreeMap<(Name, MessageNumber), PopStatus>,
+    /// The values that each setting may have. There are several only after a torn step.
+    settings: BTreeMap<Setting, Vec<Option<String>>>,
+}
+
+impl ReferenceState {
+    /// The messages of a queue, from offset 0 on.
+    pub(super) fn queue(&self, queue: QueueKey) -> &[QueueEntry] {
+        self.queues.get(&queue).map_or(&[], Vec::as_slice)
+    }
+
+    /// The offsets that a copy of the log may have. The master has the last one.
+    pub(super) fn offsets(&self, queue: QueueKey) -> &[Option<i64>] {
+        self.offsets.get(&queue).map_or(&[None], Vec::as_slice)
+    }
+
+    pub(super) fn values(&self, setting: Setting) -> &[Option<String>] {
+        self.settings.get(&setting).map_or(&[None], Vec::as_slice)
+    }
+
+    /// The newest message with this key in the compacted topic.
+    pub(super) fn newest_of_key(&self, key: u32) -> Option<&QueueEntry> {
+        let mut entries = self.queue((COMPACTED_TOPIC, 0)).iter();
+        entries.rfind(|entry| key_of(entry.number) == key)
+    }
+
+    /// Whether the group must still get this message. It need not if the message has expired.
+    pub(super) fn must_pop(&self, group: Name, entry: &QueueEntry, expired_below: u64) -> bool {
+        let status = self.pops.get(&(group, entry.number));
+        let status = status.cloned().unwrap_or_default();
+        let position = status.retry_position.max(entry.record.start);
+        !status.is_done && !status.is_skipped && position >= expired_below
+    }
+
+    /// Whether a lease of this message may be gone before its time.
+    pub(super) fn may_repeat(&self, group: Name, number: MessageNumber) -> bool {
+        let status = self.pops.get(&(group, number));
+        status.is_some_and(|status| status.may_repeat)
+    }
+
+    /// Panics unless the group may get this message again at this time, or a copy of it.
+    pub(super) fn check_redelivery(&self, group: Name, number: MessageNumber, now: i64) {
+        let delivery = |topic| self.deliveries.get(&(topic, number));
+        let Some(delivery) = TOPICS.into_iter().find_map(delivery) else {
+            panic!("{group} gets {number}, whose topic is deleted");
+        };
+        if let Some(status) = self.pops.get(&(group, number))
+            && !status.may_repeat
+            && delivery.arrived == 1
+        {
+            assert!(!status.is_done, "{group} gets {number} after it was done");
+            assert!(
+                now >= status.leased_until,
+                "{group} gets {number} while it is on lease"
+            );
+        }
+    }
+
+    /// Panics unless this message may enter this topic at this time.
+    pub(super) fn check_arrival(&self, topic: Name, number: MessageNumber, now: i64) {
+        if let Some(group) = popping_group_of(topic) {
+            return self.check_redelivery(group, number, now);
+        }
+        let Some(delivery) = self.deliveries.get(&(topic, number)) else {
+            panic!("{number} enters {topic}, but it was deleted or lost");
+        };
+        if topic == COMPACTED_TOPIC && delivery.arrived > 0 {
+            let newest = self.newest_of_key(key_of(number)).unwrap();
+            assert_eq!(newest.number, number, "an old value of a key is copied");
+            return;
+        }
+        assert!(
+            delivery.arrived < delivery.most || delivery.may_be_due_again && delivery.most > 0,
+            "{number} enters {topic} too often: {delivery:?}"
+        );
+        assert!(now >= delivery.not_before, "{number} enters {topic} early");
+    }
+
+    fn apply(&mut self, event: &Event, is_torn: bool) {
+        match *event {
+            Event::Sent(topic, number, due) => {
+                let delivery = self.deliveries.entry((topic, number)).or_default();
+                delivery.not_before = match delivery.most {
+                    0 => due,
+                    _ => due.min(delivery.not_before),
+                };
+                delivery.due = delivery.due.max(due);
+                delivery.least += u32::from(!is_torn);
+                delivery.most += 1;
+            }
+            Event::Arrived(queue, ref entry) => self.apply_arrival(queue, entry, is_torn),
+            Event::Decided(topic, number, decision) => self.update(topic, number, |delivery| {
+                delivery.most = delivery.most.max((decision == Decision::Commit).into());
+                delivery.is_decided = !is_torn;
+            }),
+            Event::Escaped(topic, number) => self.update(topic, number, |delivery| {
+                // If the master has lost its note of it, the message may enter its topic, too.
+                if is_torn {
+                    delivery.least = 0;
+                } else {
+                    delivery.arrived += 1;
+                    delivery.is_decided = true;
+                }
+            }),
+            Event::OffsetChanged(queue, offset) => self.offsets_mut(queue).push(offset),
+            Event::Reset(group, queue, offset) => self.apply_reset(group, queue, offset, is_torn),
+            Event::Configured(setting, ref value) => {
+                let values = self.settings.entry(setting).or_insert_with(|| vec![None]);
+                values.retain(|_| is_torn);
+                values.push(value.clone());
+            }
+            Event::ClockSetBack(now) => {
+                for delivery in self.deliveries.values_mut() {
+                    delivery.may_be_due_again |= delivery.due + TIMER_SLACK_MS >= now;
+                }
+            }
+            Event::Restarted => {
+                for ((group, queue), (offset, _)) in self.resets.clone() {
+                    self.resets.insert((group, queue), (offset, false));
+                    let entries = self.queue(queue)[offset as usize..].to_vec();
+                    for entry in entries {
+                        self.status(group, entry.number).may_repeat = true;
+                    }
+                }
+            }
+            Event::TopicDeleted(topic) => self.delete_topic(topic),
+            Event::GroupDeleted(group) => self.delete_group(group),
+            // The record of each following event is the last one of its step.
+            _ if is_torn => {}
+            Event::Prepared(topic, number, decision) => {
+                let delivery = self.deliveries.entry((topic, number)).or_default();
+                delivery.least = (decision == Decision::Commit).into();
+                delivery.is_transaction = true;
+            }
+            Event::Recalled(topic, number) => self.update(topic, number, |delivery| {
+                (delivery.least, delivery.most) = (delivery.arrived, delivery.arrived);
+            }),
+            Event::OffsetsLogged => {
+                for offsets in self.offsets.values_mut() {
+                    offsets.drain(..offsets.len() - 1);
+                }
+                self.resets.retain(|_, (_, is_taken)| !*is_taken);
+            }
+            Event::Visited(group, queue) => {
+                let reset = self.resets.entry((group, queue));
+                reset.and_modify(|(_, is_taken)| *is_taken = true);
+            }
+            Event::Popped(group, number, until) => self.status(group, number).leased_until = until,
+            Event::Acknowledged(group, number) => self.status(group, number).is_done = true,
+        }
+    }
+
+    fn update(&mut self, topic: Name, number: MessageNumber, change: impl FnOnce(&mut Delivery)) {
+        self.deliveries.entry((topic, number)).and_modify(change);
+    }
+
+    fn status(&mut self, group: Name, number: MessageNumber) -> &mut PopStatus {
+        self.pops.entry((group, number)).or_default()
+    }
+
+    fn offsets_mut(&mut self, queue: QueueKey) -> &mut Vec<Option<i64>> {
+        self.offsets.entry(queue).or_insert_with(|| vec![None])
+    }
+
+    /// If the step is torn, the message is there but not the note that says so. A commit and a
+    /// retry of a pop are then repeated.
+    fn apply_arrival(&mut self, queue @ (topic, _): QueueKey, entry: &QueueEntry, is_torn: bool) {
+        self.queues.entry(queue).or_default().push(entry.clone());
+        let Some(group) = popping_group_of(topic) else {
+            return self.update(topic, entry.number, |delivery| {
+                delivery.arrived += 1;
+                delivery.most += u32::from(is_torn && delivery.is_transaction);
+            });
+        };
+        let status = self.status(group, entry.number);
+        status.may_repeat |= is_torn;
+        if POP_RETRIES.contains(&topic) {
+            status.retry_position = entry.record.start;
+        } else {
+            status.is_done = true;
+        }
+    }
+
+    fn apply_reset(&mut self, group: Name, queue: QueueKey, offset: i64, is_torn: bool) {
+        if group == PULL_GROUP {
+            let offsets = self.offsets_mut(queue);
+            offsets.retain(|_| is_torn);
+            return offsets.push(Some(offset));
+        }
+        self.resets.insert((group, queue), (offset, false));
+        for (at, entry) in (0..).zip(self.queue(queue).to_vec()) {
+            let status = self.status(group, entry.number);
+            if at >= offset {
+                // A reset does not reach the retry topic.
+                let may_repeat = status.may_repeat || status.retry_position > 0;
+                *status = PopStatus {
+                    may_repeat,
+                    ..PopStatus::default()
+                };
+            }
+            status.is_skipped = at < offset || is_torn;
+            status.may_repeat |= is_torn;
+        }
+    }
+
+    fn delete_topic(&mut self, topic: Name) {
+        let is_kept = |of: Name| of != topic && of != pop_retries_of(topic);
+        self.deliveries.retain(|(of, _), _| is_kept(of));
+        self.queues.retain(|(of, _), _| is_kept(of));
+        self.offsets.retain(|(of, _), _| is_kept(of));
+        self.resets.retain(|(_, (of, _)), _| is_kept(of));
+        self.settings.retain(|setting, _| {
+            !matches!(*setting, Setting::QueuesOfTopic(of) | Setting::RequestMode(_, of) if of == topic)
+        });
+    }
+
+    fn delete_group(&mut self, group: Name) {
+        self.pops.retain(|(of, _), _| *of != group);
+        self.resets.retain(|(of, _), _| *of != group);
+        self.settings.retain(|setting, _| {
+            !matches!(*setting, Setting::RetriesOfGroup(of) | Setting::RequestMode(of, _) if of == group)
+        });
+        match group {
+            PULL_GROUP => self.offsets.clear(),
+            POP_GROUP => self.queues.retain(|(of, _), _| !POP_RETRIES.contains(of)),
+            _ => {}
+        }
+    }
+}
+
+/// The group whose retries or dead letters of pops this topic has.
+fn popping_group_of(topic: Name) -> Option<Name> {
+    let dead_letters = POP_DEAD_LETTERS.iter().find(|(of, _)| *of == topic);
+    let group = dead_letters.map(|(_, group)| *group);
+    group.or(POP_RETRIES.contains(&topic).then_some(POP_GROUP))
+}
+
+struct LoggedEvent {
+    event: Event,
+    /// What its step has appended.
+    step: Range<u64>,
+    is_torn: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Model {
+    events: Vec<LoggedEvent>,
+    pub(super) state: ReferenceState,
+    /// End of the last record whose response has made the promise of the mode.
+    pub(super) acknowledged_end: u64,
+    /// Retention may have taken messages below this position from consumers.
+    pub(super) expired_below: u64,
+}
+
+impl Model {
+    pub(super) fn record(&mut self, event: Event, step: Range<u64>) {
+        self.state.apply(&event, false);
+        self.events.push(LoggedEvent {
+            event,
+            step,
+            is_torn: false,
+        });
+    }
+
+    /// Goes back to the state of a log that ends here. Returns the events that are affected, each
+    /// with whether a part of its step remains.
+    pub(super) fn truncate(&mut self, end: u64) -> Vec<(Event, bool)> {
+        let mut lost = Vec::new();
+        self.events.retain_mut(|logged| {
+            if logged.step.end <= end {
+                return true;
+            }
+            lost.push((logged.event.clone(), logged.step.start < end));
+            let is_kept = match &logged.event {
+                Event::Arrived(_, entry) => entry.record.end <= end,
+                // Other brokers and `users.json` remember these without the log.
+                Event::Escaped(..) | Event::Configured(Setting::PasswordOfUser(_), _) => true,
+                Event::ClockSetBack(_) => true,
+                _ => logged.step.start < end,
+            };
+            logged.step = logged.step.start.min(end)..end;
+            logged.is_torn = true;
+            is_kept
+        });
+        self.state = ReferenceState::default();
+        for logged in &self.events {
+            self.state.apply(&logged.event, logged.is_torn);
+        }
+        self.acknowledged_end = self.acknowledged_end.min(end);
+        self.expired_below = self.expired_below.min(end);
+        lost
+    }
+}

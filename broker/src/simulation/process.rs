@@ -1,0 +1,356 @@
+//! A running broker whose background work is done one step at a time.
+//!
+//! Requests that may block run on the runtime's blocking threads, as in production. The simulation
+//! waits for them, so only one thread works at any time.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DueMessageDestination;
+use broker_core::delay::schedule::ScheduleWorkerState;
+use broker_core::delay::timers::{TimerThreadNextStep, TimerWorkerState};
+use broker_core::node::BrokerLifecyclePhase;
+use broker_core::node::store_config::store_config;
+use config::broker::{BrokerRole, FlushDiskType};
+use config::key::Redacted;
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use protocol::RemotingCommand;
+use remoting::in_process::InProcessClient;
+use remoting::{InvokeError, TlsContext};
+use store::{Clock, MessageStore, StoreConfig, StoreStep};
+use tokio::runtime::Runtime;
+
+use super::link::SharedLink;
+use super::machine::{SimulatedTime, Volume};
+use crate::context::BrokerServices;
+use crate::messaging::compaction::CompactionService;
+use crate::messaging::revive::{PopReviveService, PopReviveWorkerState};
+use crate::messaging::transaction_check::{TransactionCheckService, TransactionCheckWorkerState};
+use crate::processor::RequestDispatcher;
+use crate::state_log::StateLogService;
+use crate::{BrokerConfig, BrokerSettings, broker};
+
+pub(super) const BROKER_NAME: &str = "broker-a";
+pub(super) const SEGMENT_BYTES: u64 = 8 << 10;
+pub(super) const DELAY_LEVELS_MS: [i64; 3] = [1_000, 3_000, 8_000];
+/// With these, users are encrypted for the log.
+const CREDENTIALS: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-group"}"#;
+/// Real time after which a response counts as never coming.
+const DEADLOCK_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// How a group is configured.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mode {
+    pub(super) has_slave: bool,
+    pub(super) master_role: BrokerRole,
+    pub(super) flush: FlushDiskType,
+}
+
+impl Mode {
+    pub(super) fn is_sync_pair(self) -> bool {
+        self.master_role == BrokerRole::SyncMaster
+    }
+}
+
+/// What all brokers of a history share.
+#[derive(Clone)]
+pub(super) struct Environment {
+    pub(super) mode: Mode,
+    pub(super) runtime: Rc<Runtime>,
+    pub(super) time: Arc<SimulatedTime>,
+    pub(super) link: SharedLink,
+}
+
+impl Environment {
+    /// Runs the future, and then all tasks that it has started.
+    pub(super) fn complete<T>(&self, future: impl Future<Output = T>) -> T {
+        let result = self.runtime.block_on(future);
+        self.finish_tasks();
+        result
+    }
+
+    pub(super) fn finish_tasks(&self) {
+        while self.runtime.metrics().num_alive_tasks() > 0 {
+            self.runtime.block_on(tokio::task::yield_now());
+            std::thread::yield_now();
+        }
+    }
+
+    /// The response, if it has arrived.
+    pub(super) fn poll(&self, response: &mut ResponseFuture) -> Option<RemotingCommand> {
+        let _inside = self.runtime.enter();
+        response.now_or_never().map(Result::unwrap)
+    }
+}
+
+/// The clock of one broker. While the broker waits, it syncs the log and replicates it.
+struct SimulatedClock {
+    time: Arc<SimulatedTime>,
+    store: OnceLock<Weak<MessageStore>>,
+    link: SharedLink,
+}
+
+impl Clock for SimulatedClock {
+    fn now_ms(&self) -> i64 {
+        self.time.now_ms()
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.time.monotonic()
+    }
+
+    fn local_hour(&self) -> u8 {
+        0
+    }
+
+    /// If that does not help, the wait has timed out.
+    fn wait(&self, is_done: &dyn Fn() -> bool, _block: &mut dyn FnMut()) {
+        if !is_done()
+            && let Some(store) = self.store.get().and_then(Weak::upgrade)
+        {
+            store.step(StoreStep::RequestedFlush);
+        }
+        if !is_done() {
+            self.link.transfer(u64::MAX);
+        }
+    }
+}
+
+/// A piece of the work of a broker's threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BackgroundStep {
+    Store(StoreStep),
+    StateLog,
+    /// Asks for Apache's JSON files to be written.
+    Export,
+    WriteConfigFiles,
+    Timers,
+    Compaction,
+    DelayLevels,
+    Transactions,
+    Leases,
+}
+
+pub(super) type ResponseFuture =
+    Pin<Box<dyn Future<Output = Result<RemotingCommand, InvokeError>> + Send>>;
+
+/// A connection to a broker.
+#[derive(Clone)]
+pub(super) struct SimulatedConnection(Arc<InProcessClient<RequestDispatcher>>);
+
+impl SimulatedConnection {
+    /// The request is served when the result is first polled.
+    pub(super) fn request(&self, request: RemotingCommand) -> ResponseFuture {
+        let client = Arc::clone(&self.0);
+        Box::pin(async move {
+            client
+                .send_request(request)?
+                .response(DEADLOCK_TIMEOUT)
+                .await
+        })
+    }
+}
+
+pub(super) struct SimulatedBroker {
+    pub(super) state: Arc<BrokerState>,
+    pub(super) connection: SimulatedConnection,
+    /// Requests that the broker has sent on this connection.
+    pub(super) inbox: Arc<Mutex<Vec<RemotingCommand>>>,
+    /// Where due messages go; `None` on a slave that does not act for its master.
+    destination: Option<DueMessageDestination>,
+    state_log: StateLogService,
+    compaction: Arc<CompactionService>,
+    timers: Option<TimerWorkerState>,
+    levels: ScheduleWorkerState,
+    transactions: (TransactionCheckService, TransactionCheckWorkerState),
+    leases: (PopReviveService, PopReviveWorkerState),
+    /// The store keeps only a weak reference.
+    _ha: Arc<crate::ha::HaService>,
+}
+
+fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
+    let levels = DELAY_LEVELS_MS.map(|ms| format!("{}s", ms / 1000));
+    let config = BrokerConfig {
+        broker_name: BROKER_NAME.to_owned(),
+        broker_ip1: "127.0.0.1".to_owned(),
+        broker_role: role,
+        broker_id: i64::from(role == BrokerRole::Slave),
+        flush_disk_type: mode.flush,
+        // Only a master with a name server asks for its slaves when it starts.
+        namesrv_addr: if mode.has_slave { "127.0.0.1:9876" } else { "" }.to_owned(),
+        store_path_root_dir: volume.root.to_string_lossy().into_owned(),
+        auto_create_topic_enable: false,
+        auto_create_subscription_group: false,
+        message_delay_level: levels.join(" "),
+        inner_client_authentication_credentials: Redacted(CREDENTIALS.to_owned()),
+        recall_message_enable: true,
+        enable_lmq: true,
+        enable_multi_dispatch: true,
+        transaction_time_out: 2_000,
+        transaction_check_interval: 3_000,
+        // No history has so many rounds, so the broker never gives a transaction up.
+        transaction_check_max: 1_000,
+        ..BrokerConfig::default()
+    };
+    BrokerSettings::new(config).unwrap()
+}
+
+fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> Arc<BrokerState> {
+    let settings = settings(environment.mode, volume, role);
+    let config = StoreConfig {
+        background_threads: false,
+        segment_size: SEGMENT_BYTES,
+        consume_queue_file_size: 400,
+        tail_ring_bytes: 1 << 20,
+        max_message_size: 4 << 10,
+        message_index_enable: false,
+        delete_commit_log_files_interval: Duration::ZERO,
+        ..store_config(&settings, &settings.raw)
+    };
+    let clock = Arc::new(SimulatedClock {
+        time: Arc::clone(&environment.time),
+        store: OnceLock::new(),
+        link: environment.link.clone(),
+    });
+    let store = MessageStore::open_with_disk(config, clock.clone(), volume.disk.clone()).unwrap();
+    clock.store.set(Arc::downgrade(&store)).unwrap();
+    // Making a certificate takes longer than the rest of a start.
+    static TLS: OnceLock<Arc<TlsContext>> = OnceLock::new();
+    let access = (
+        Arc::clone(TLS.get_or_init(|| settings.tls().unwrap())),
+        None,
+    );
+    let port = if role == BrokerRole::Slave {
+        10921
+    } else {
+        10911
+    };
+    let address = SocketAddr::from(([127, 0, 0, 1], port));
+    let _inside = environment.runtime.enter();
+    let built = broker::build(settings, access, clock, store, None, address, port + 1);
+    let (state, registration) = built.unwrap();
+    // The name servers know every change at once.
+    registration
+        .state
+        .settled
+        .store(u64::MAX, Ordering::Relaxed);
+    state
+}
+
+impl SimulatedBroker {
+    /// Recovers the store. A master does not deliver before [`Self::deliver_to`].
+    pub(super) fn start(environment: &Environment, volume: &Volume, role: BrokerRole) -> Self {
+        let state = open_state(environment, volume, role);
+        let (compaction, ha) = (Arc::new(CompactionService::new(&state)), Arc::default());
+        broker::listen_to_store(&state, &compaction, &ha);
+        state.node.enter(BrokerLifecyclePhase::Running);
+        let dispatcher = Arc::new(RequestDispatcher {
+            context: Arc::new(BrokerServices {
+                state: Arc::clone(&state),
+                group: OnceLock::new(),
+            }),
+            authorizer: None,
+            vip_channel: false,
+            in_process: false,
+        });
+        let inbox: Arc<Mutex<Vec<RemotingCommand>>> = Arc::default();
+        let received = Arc::clone(&inbox);
+        let (peer, local) = (([127, 0, 0, 1], 50_000).into(), state.node.listen_address());
+        let client = InProcessClient::connect(dispatcher, peer, local, move |request| {
+            received.lock().push(request.clone());
+            None
+        });
+        let (checks, revival) = (
+            TransactionCheckService::new(&state),
+            PopReviveService::new(&state),
+        );
+        let (check_work, revival_work) = (checks.worker_state(), revival.worker_state());
+        Self {
+            connection: SimulatedConnection(Arc::new(client)),
+            inbox,
+            destination: None,
+            state_log: StateLogService::new(&state),
+            compaction,
+            timers: None,
+            levels: ScheduleWorkerState::default(),
+            transactions: (checks, check_work),
+            leases: (revival, revival_work),
+            _ha: ha,
+            state,
+        }
+    }
+
+    /// Begins or ends the work that only a master does, or the slave that acts for it.
+    pub(super) fn deliver_to(&mut self, destination: Option<DueMessageDestination>) {
+        self.levels = ScheduleWorkerState::default();
+        match &destination {
+            Some(destination) => self.state.timers.deliver_to(destination.clone()),
+            None => {
+                self.state.schedule.stop();
+                self.state.timers.end_delivery();
+                if let Some(work) = &mut self.timers {
+                    // That has woken the thread.
+                    self.state.timers.step(work).unwrap();
+                }
+                self.state.half_messages.invalidate();
+            }
+        }
+        self.destination = destination;
+    }
+
+    /// Returns whether the thread would go on at once.
+    pub(super) fn step(&mut self, step: BackgroundStep) -> bool {
+        use DueMessageDestination::{OtherMasters, OwnLog};
+        let state = &self.state;
+        match (step, &self.destination) {
+            (BackgroundStep::Store(step), _) => state.store.step(step),
+            (BackgroundStep::StateLog, _) => state.state_log.tick(),
+            (BackgroundStep::Export, _) => self.state_log.export(),
+            (BackgroundStep::WriteConfigFiles, _) => assert!(state.metadata.saver.flush()),
+            (BackgroundStep::Compaction, _) => self.compaction.step(&|| false),
+            (BackgroundStep::Timers, _) => {
+                let timers = &state.timers;
+                let work = self.timers.get_or_insert_with(|| timers.open().unwrap());
+                return timers.step(work).unwrap() == TimerThreadNextStep::Again;
+            }
+            (BackgroundStep::DelayLevels, Some(destination)) => {
+                return state.schedule.step(&mut self.levels, destination).0;
+            }
+            (BackgroundStep::Transactions, Some(OwnLog)) => {
+                self.transactions.0.step(&mut self.transactions.1).unwrap();
+            }
+            (BackgroundStep::Transactions, Some(OtherMasters(others))) => {
+                self.transactions.0.escape_step(&**others).unwrap().unwrap();
+            }
+            (BackgroundStep::Leases, Some(OwnLog)) => {
+                self.leases.0.step(&mut self.leases.1).unwrap();
+            }
+            (
+                BackgroundStep::DelayLevels | BackgroundStep::Transactions | BackgroundStep::Leases,
+                _,
+            ) => {}
+        }
+        false
+    }
+
+    /// Saves everything, as before an orderly stop.
+    pub(super) fn close(&mut self) {
+        self.deliver_to(None);
+        self.state_log.stop();
+        self.state.metadata.saver.stop();
+        self.state.store.shutdown();
+    }
+
+    /// Ends the process without another write.
+    pub(super) fn kill(self) {
+        let store = Arc::downgrade(&self.state.store);
+        drop(self);
+        assert_eq!(store.strong_count(), 0, "the store is still in use");
+    }
+}
