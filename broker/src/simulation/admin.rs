@@ -6,7 +6,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use super::checks::log_from;
 use super::history::History;
 use super::model::{
-    COMPACTED_TOPIC, Event, GROUPS, MAX_QUEUES, MAX_RETRIES, Name, Setting, TOPICS, USER,
+    COMPACTED_TOPIC, Event, GROUPS, MAX_QUEUES, MAX_RETRIES, Name, QueueKey, Setting, TOPICS, USER,
 };
 use super::process::BackgroundStep;
 use super::producers::ignore_response;
@@ -93,7 +93,7 @@ impl History {
         self.create_missing();
     }
 
-    fn delete_topic(&mut self, topic: Name) {
+    pub(super) fn delete_topic(&mut self, topic: Name) {
         self.popped.retain(|message| message.topic != topic);
         self.administer_leases(delete_topic_request(topic), Event::TopicDeleted(topic));
     }
@@ -127,7 +127,11 @@ impl History {
     }
 
     pub(super) fn reset(&mut self) {
-        let (group, queue @ (topic, queue_id)) = (self.choose(&GROUPS), self.choose_queue());
+        let (group, queue) = (self.choose(&GROUPS), self.choose_queue());
+        self.reset_queue(group, queue);
+    }
+
+    pub(super) fn reset_queue(&mut self, group: Name, queue @ (topic, queue_id): QueueKey) {
         let store = self.store();
         let offsets = store.min_offset(topic, queue_id)..=store.max_offset(topic, queue_id);
         let offset = self.rng.i64(offsets);

@@ -14,7 +14,7 @@ use store::StoreStep;
 
 use super::history::History;
 use super::link::{copy_log, ha_steps};
-use super::model::{Event, MessageNumber, Name, Setting, all_queues};
+use super::model::{Event, MessageNumber, Name, PULL_GROUP, Setting, all_queues};
 use super::process::{BackgroundStep, SimulatedBroker};
 use super::producers::{PRODUCER_GROUP, number_of};
 use crate::ha::metadata_sync;
@@ -312,6 +312,43 @@ impl History {
             self.record(end, Event::Escaped(topic, number));
         }
         self.sync_copied_log();
+        self.catch_up();
+    }
+
+    /// A consumer commits to a slave that is cut off, and misses a reset or a deletion. The commit
+    /// must not reach the master, whether or not that restarts first.
+    pub(super) fn commit_to_stale_slave(&mut self) {
+        if !self.environment.link.is_flowing() {
+            return;
+        }
+        self.catch_up();
+        self.environment.link.close();
+        let queue @ (topic, queue_id) = self.choose_queue();
+        let slave = &self.slave.as_ref().unwrap().state;
+        let end = slave.store.max_offset(topic, queue_id);
+        slave
+            .metadata
+            .offsets
+            .commit(PULL_GROUP, topic, queue_id, end);
+        if self.rng.bool() {
+            self.reset_queue(PULL_GROUP, queue);
+        } else {
+            self.delete_topic(topic);
+            self.create_missing();
+        }
+        self.send_plain();
+        self.pull_from(queue, 1, false);
+        self.step_master(BackgroundStep::StateLog);
+        if self.one_in(3) {
+            self.step_slave(BackgroundStep::Export);
+            self.step_slave(BackgroundStep::WriteConfigFiles);
+            self.kill_slave();
+            self.start_slave();
+        }
+        if self.rng.bool() {
+            let end = self.end_master();
+            self.start_master(end, AllowedLoss::Nothing, true);
+        }
         self.catch_up();
     }
 

@@ -53,6 +53,7 @@ const OPERATIONS: &[Operation] = &[
     ("empty the master", 1, History::empty_master_volume),
     ("promote the slave", 2, History::promote_slave),
     ("let the slave act", 1, History::let_slave_act),
+    ("commit to a stale slave", 1, History::commit_to_stale_slave),
     ("fail the slave", 2, History::fail_slave),
     ("partition", 3, History::partition),
     ("fill a disk", 1, History::fill_disk),

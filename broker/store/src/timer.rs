@@ -467,6 +467,7 @@ impl TimerIndex {
     /// If a file cannot be read, written or deleted.
     pub fn remove_before(&mut self, until: i64) -> io::Result<()> {
         self.delete_files_before(until)?;
+        self.from_ms = i64::MIN;
         let Some(mut span) = self.spans.remove(&bucket_of(until)) else {
             return Ok(());
         };
@@ -479,7 +480,6 @@ impl TimerIndex {
         replace_file(&self.path(bucket_of(until)), &kept)?;
         span.units = (kept.len() / UNIT) as u64;
         self.spans.insert(bucket_of(until), span);
-        self.from_ms = i64::MIN;
         Ok(())
     }
 

@@ -353,7 +353,9 @@ impl TimerMessageService {
         let late = due.map_or(0, |due| {
             self.clock.now_ms() - due - self.settings.precision_ms
         });
-        let unread = self.store.max_offset(TIMER_TOPIC, 0) - self.progress.lock().queue_offset;
+        let indexed = self.progress.lock().queue_offset;
+        let indexed = indexed.max(self.store.min_offset(TIMER_TOPIC, 0));
+        let unread = self.store.max_offset(TIMER_TOPIC, 0) - indexed;
         (late.max(0) / 1000, unread.max(0))
     }
 
@@ -873,8 +875,8 @@ impl TimerMessageService {
             if work.target.is_none() || unit.due_ms >= work.progress.read_time_ms {
                 waiting.extend(replaced);
                 waiting.push(unit);
-            } else if unit.kind != TimerRecordKind::Delete {
-                late.push(record);
+            } else {
+                late.push((unit.kind, record));
             }
         }
         if gone > 0 {
@@ -883,13 +885,7 @@ impl TimerMessageService {
                 "timer messages are gone from the log, or have no time"
             );
         }
-        let mut due = Vec::with_capacity(late.len());
-        for record in late {
-            match MessageRecordView::parse(record) {
-                Ok(record) => due.extend(self.restore(record, now)),
-                Err(error) => tracing::error!(%error, "a timer message cannot be read; dropped"),
-            }
-        }
+        let due = self.restore_overdue(&late, now);
         let cursor = from + i64::try_from(places.len()).unwrap_or(0);
         let queue_offset = match work.target {
             Some(_) => cursor,
@@ -911,6 +907,28 @@ impl TimerMessageService {
         work.last = Some((cursor - 1, last));
         work.advance(end.max(last + u64::from(size)), progress);
         Ok(work.cursor < max)
+    }
+
+    /// The messages among these records, which are too late for the index, without recalled ones.
+    fn restore_overdue<'a>(
+        &self,
+        records: &[(TimerRecordKind, &'a [u8])],
+        now: i64,
+    ) -> Vec<DueMessage<'a>> {
+        let mut cancellations = TimerCancellations::default();
+        let mut messages = Vec::with_capacity(records.len());
+        for (kind, record) in records {
+            match MessageRecordView::parse(record) {
+                Ok(recall) if *kind == TimerRecordKind::Delete => {
+                    cancellations.add(recall.properties);
+                }
+                Ok(message) => messages.push(message),
+                Err(error) => tracing::error!(%error, "a timer message cannot be read; dropped"),
+            }
+        }
+        messages.retain(|message| !cancellations.covers(message.properties));
+        let restore = |message| self.restore(message, now);
+        messages.into_iter().filter_map(restore).collect()
     }
 
     /// Delivers one batch of the messages that are due at the time `complete_until`.

@@ -3,6 +3,7 @@
 //! master takes over the list of what was sent, and the committed offset of the half queue, which
 //! is all that survives a restart of the slave.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
@@ -95,17 +96,16 @@ impl TransactionCheckService {
                     }
                 }
             }
-            // The original of a copy may have been committed or rolled back.
-            let (ended, halves): (Vec<_>, Vec<_>) = records
+            // The original of a copy may have been committed or rolled back. If the log was cut
+            // behind a copy, both are open, and only one is sent.
+            let is_ended = |half: &HalfMessage<'_>| {
+                table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
+            };
+            let mut origins = HashSet::new();
+            let (halves, unsent): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|r| HalfMessage::parse(r))
-                .partition(|half| {
-                    table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
-                });
-            for half in ended {
-                table.finish(half.offset, end);
-                table.mark_moved(half.offset, end);
-            }
+                .partition(|half| !is_ended(half) && origins.insert(half.offset.origin));
             let messages: Vec<_> = halves.iter().map(outgoing).collect();
             for (half, outcome) in halves.iter().zip(others.send(&messages)) {
                 match outcome {
@@ -116,6 +116,10 @@ impl TransactionCheckService {
                     Err(reason) if result.is_ok() => result = Err(reason),
                     Err(_) => {}
                 }
+            }
+            for half in unsent.iter().filter(|half| is_ended(half)) {
+                table.finish(half.offset, end);
+                table.mark_moved(half.offset, end);
             }
             self.commit_sent(end);
         }

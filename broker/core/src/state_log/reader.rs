@@ -1,0 +1,373 @@
+//! Applies the records of the state log, on everybody but the writer.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+use protocol::message::MessageRecordView;
+use store::StoreError;
+
+use super::record::{self, StateRecordKind, StateRow, StateUpdate};
+use super::{DeliveryProgress, StateLog, StateLogInner, StateRecordError, StateRecordRef};
+use crate::metadata::topic::STATE_TOPIC;
+
+/// Number of queue entries that are read together.
+const READ_UNITS: usize = 1_024;
+
+impl StateLog {
+    /// Applies the records that have become visible. Does nothing on the writer.
+    ///
+    /// # Errors
+    ///
+    /// If a record cannot be read. Nothing is applied then, and the state is detached.
+    pub fn catch_up(&self) -> Result<(), StateRecordError> {
+        self.apply_new_records(&mut self.inner.lock())
+    }
+
+    /// [`Self::catch_up`] for callers that continue with a detached state.
+    pub(super) fn catch_up_or_detach(&self, inner: &mut StateLogInner) {
+        if let Err(error) = self.apply_new_records(inner) {
+            tracing::error!(%error, "offsets and progress do not follow the log until its next snapshot");
+        }
+    }
+
+    fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateRecordError> {
+        if self.is_writer.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let truncations = self.store.truncation_count();
+        let was_truncated = std::mem::replace(&mut inner.truncations, truncations) != truncations;
+        let reloads = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
+        let (visible, end) = (self.store.confirm_offset(), self.end_offset());
+        let checked = self.offsets.own_commits_checked();
+        self.drop_stale_commits(checked.load(Ordering::Acquire)..end);
+        checked.store(end, Ordering::Release);
+        self.read_position.store(visible, Ordering::Release);
+        // Records below this offset are older than the state that came from elsewhere.
+        let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
+        self.offsets.set_state_log_offset(floor);
+        if was_truncated {
+            // Records of a deleted topic may have arrived again since the deletion was applied.
+            inner.must_clear_queues = true;
+        }
+        if reloads {
+            (inner.cursor, inner.releasable_until) = (0, 0);
+        }
+        let from = std::mem::replace(&mut inner.cursor, end);
+        let applied = match self.newest_snapshot(from..end) {
+            Some(last) => self.load_snapshot(inner, last, floor..end),
+            None if reloads => Ok(false),
+            None if inner.snapshot.is_none() => return Ok(()),
+            None => self.apply_changes(inner, from..end).map(|()| true),
+        };
+        if applied != Ok(true) {
+            self.set_snapshot(inner, None);
+        }
+        applied.map(drop)
+    }
+
+    /// Whether offsets were committed to this slave that its master does not have.
+    pub fn has_own_commits(&self) -> bool {
+        // During the scan, `drop_stale_commits` would see none.
+        let _inner = self.inner.lock();
+        self.offsets.retain_own_commits(|_, _, _| true);
+        self.offsets.may_have_own_commits()
+    }
+
+    /// Drops the commits to this slave that a deletion or a reset in these records ends. It reads
+    /// them even if a snapshot follows or the state is detached.
+    fn drop_stale_commits(&self, offsets: Range<i64>) {
+        if offsets.is_empty() || !self.offsets.may_have_own_commits() {
+            return;
+        }
+        let mut barriers = Vec::new();
+        let read = self.read(&self.records(offsets), |row, _| {
+            barriers.extend(row.is_barrier().then_some(row));
+        });
+        if read.is_err() || !barriers.is_empty() {
+            self.offsets.retain_own_commits(|group, topic, queue_id| {
+                let ends = |row: &StateRow| row.ends_offset(group, topic, queue_id);
+                read.is_ok() && !barriers.iter().any(ends)
+            });
+        }
+    }
+
+    /// The visible records with these queue offsets.
+    pub(super) fn records(&self, offsets: Range<i64>) -> Vec<StateRecordRef> {
+        let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
+        let count = usize::try_from(offsets.end - from).unwrap_or(0);
+        let units = self.store.query_consume_queue(STATE_TOPIC, 0, from, count);
+        (from..)
+            .zip(units)
+            .map(
+                |(queue_offset, (position, size, tags_code))| StateRecordRef {
+                    queue_offset,
+                    position: position.unsigned_abs(),
+                    size: size.unsigned_abs(),
+                    tags_code,
+                },
+            )
+            .collect()
+    }
+
+    /// The last record of the newest snapshot that ends in this range.
+    fn newest_snapshot(&self, offsets: Range<i64>) -> Option<StateRecordRef> {
+        let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
+        let mut end = offsets.end;
+        while end > from {
+            let start = from.max(end - READ_UNITS as i64);
+            let mut records = self.records(start..end).into_iter();
+            if let Some(last) = records.rfind(|record| record.is(StateRecordKind::SnapshotEnd)) {
+                return Some(last);
+            }
+            end = start;
+        }
+        None
+    }
+
+    /// Calls `each` with every row of these records, and the record's position.
+    fn read(
+        &self,
+        records: &[StateRecordRef],
+        mut each: impl FnMut(StateRow, u64),
+    ) -> Result<(), StateRecordError> {
+        for record in records {
+            let bytes = self.store.record_at(record.position);
+            let view = bytes
+                .as_deref()
+                .and_then(|bytes| MessageRecordView::parse(bytes).ok())
+                .filter(|view| view.topic == STATE_TOPIC.as_bytes())
+                .ok_or(StateRecordError::Damaged)?;
+            for row in record::decode(view.body)? {
+                each(row, record.position);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the changes with these queue offsets to `update`. Returns their records.
+    fn read_changes(
+        &self,
+        offsets: Range<i64>,
+        update: &mut StateUpdate,
+    ) -> Result<Vec<StateRecordRef>, StateRecordError> {
+        let mut records = self.records(offsets.clone());
+        if records.len() as i64 != offsets.end - offsets.start {
+            return Err(StateRecordError::Damaged);
+        }
+        records.retain(|record| !record.is(StateRecordKind::SnapshotPart));
+        self.read(&records, |row, position| update.push(row, position))?;
+        Ok(records)
+    }
+
+    /// Replaces the state by the snapshot that ends with `last`, and the changes behind it. Returns
+    /// false if the snapshot begins before the log, or if all of that is older than `usable`.
+    /// Deletions and queue ends count even then, because no other source has them.
+    fn load_snapshot(
+        &self,
+        inner: &mut StateLogInner,
+        last: StateRecordRef,
+        usable: Range<i64>,
+    ) -> Result<bool, StateRecordError> {
+        let mut end_row = None;
+        self.read(&[last], |row, _| end_row = Some(row))?;
+        let Some(StateRow::SnapshotEnd { first, position }) = end_row else {
+            return Err(StateRecordError::Damaged);
+        };
+        let parts = self.records(first..last.queue_offset + 1);
+        let Some(head) = parts.first().filter(|head| head.queue_offset == first) else {
+            return Ok(false);
+        };
+        let mut update = StateUpdate::default();
+        self.read(&parts, |row, position| update.push(row, position))?;
+        let changes = self.read_changes(last.queue_offset + 1..usable.end, &mut update)?;
+        // Only a writer whose state follows from the log appends changes.
+        let is_newer = first >= usable.start
+            || changes
+                .last()
+                .is_some_and(|change| change.queue_offset >= usable.start);
+
+        let known = std::mem::replace(
+            &mut *self.deleted_topics.write(),
+            update.deleted_topics.clone().into_iter().collect(),
+        );
+        let must_clear_queues = std::mem::take(&mut inner.must_clear_queues);
+        for (topic, position) in &update.deleted_topics {
+            let is_new = known.get(topic) != Some(position);
+            if is_new || must_clear_queues {
+                self.clear_queues(topic, *position);
+            }
+            if is_new && is_newer {
+                // Offsets that were committed to this slave may belong to the old topic.
+                self.offsets.remove_topic(topic);
+            }
+        }
+        self.apply_queue_ends(&update.queue_ends, position);
+        inner.logged_users = update.users;
+        if !is_newer {
+            return Ok(false);
+        }
+
+        inner.snapshot_bytes = total_size(&parts);
+        inner.change_bytes = total_size(&changes);
+        inner.applied_position = changes.last().unwrap_or(&last).position;
+        inner.needs_snapshot = false;
+        inner.progress = DeliveryProgress::default();
+        inner.open_delivery = update.open_delivery;
+        *self.delivered.write() = update.delivered.into_iter().collect();
+        let barrier = update.barrier.unwrap_or(last.position);
+        self.barrier.store(barrier, Ordering::Release);
+        if let Some(metadata) = self.metadata.get() {
+            metadata.replace(update.metadata);
+        }
+        self.offsets.replace_from_log(&update.offsets);
+        self.request_modes.replace(update.request_modes);
+        self.apply_progress(inner, &update.progress);
+        let extent = head.position..last.position + u64::from(last.size);
+        self.set_snapshot(inner, Some(extent));
+        Ok(true)
+    }
+
+    fn apply_changes(
+        &self,
+        inner: &mut StateLogInner,
+        offsets: Range<i64>,
+    ) -> Result<(), StateRecordError> {
+        let mut update = StateUpdate::default();
+        let records = self.read_changes(offsets, &mut update)?;
+        let Some(last) = records.last() else {
+            return Ok(());
+        };
+        inner.change_bytes += total_size(&records);
+        inner.applied_position = last.position;
+        for (topic, position) in &update.deleted_topics {
+            self.forget_topic(topic, *position);
+            self.clear_queues(topic, *position);
+        }
+        for (group, offsets) in &update.deleted_groups {
+            self.forget_group(group, *offsets);
+        }
+        inner.open_delivery = update.open_delivery;
+        self.barrier
+            .fetch_max(update.barrier.unwrap_or(0), Ordering::AcqRel);
+        inner.logged_users.extend(update.users);
+        if let Some(metadata) = self.metadata.get() {
+            metadata.apply(update.metadata);
+        }
+        self.offsets.update_from_log(&update.offsets);
+        for mode in update.request_modes {
+            self.request_modes.set(mode);
+        }
+        if update.progress != DeliveryProgress::default() {
+            self.apply_progress(inner, &update.progress);
+        }
+        Ok(())
+    }
+
+    fn apply_progress(&self, inner: &mut StateLogInner, progress: &DeliveryProgress) {
+        inner.progress.merge(progress);
+        inner.logged_progress = inner.progress.clone();
+        if let Some(listener) = self.on_progress.get() {
+            listener(&inner.progress);
+        }
+    }
+
+    pub(super) fn forget_topic(&self, topic: &str, position: u64) {
+        self.deleted_topics
+            .write()
+            .insert(topic.to_owned(), position);
+        self.offsets.remove_topic(topic);
+        self.request_modes.remove(|mode| mode.topic == topic);
+    }
+
+    pub(super) fn forget_group(&self, group: &str, offsets: bool) {
+        if offsets {
+            self.offsets.remove_group(group);
+        }
+        self.request_modes
+            .remove(|mode| mode.consumer_group == group);
+    }
+
+    /// Empties the queues of a topic that was deleted at this position.
+    fn clear_queues(&self, topic: &str, position: u64) {
+        for queue_id in self.store.queues_of(topic) {
+            let result = self.store.set_queue_end(topic, queue_id, position, 0);
+            report_queue_error(topic, queue_id, result);
+        }
+    }
+
+    /// Makes each queue end where it ended on the master. A store that began in the middle of the
+    /// log cannot know this for queues whose messages have all expired.
+    fn apply_queue_ends(&self, ends: &BTreeMap<String, BTreeMap<i32, Option<i64>>>, position: u64) {
+        let apply = |topic: &str, queue_id, end| {
+            if topic != STATE_TOPIC {
+                let result = self
+                    .store
+                    .set_queue_end_lazily(topic, queue_id, position, end);
+                report_queue_error(topic, queue_id, result);
+            }
+        };
+        for (topic, queue_ids) in self.store.queues() {
+            let listed = ends.get(&topic);
+            for queue_id in queue_ids {
+                if listed.is_none_or(|listed| !listed.contains_key(&queue_id)) {
+                    apply(&topic, queue_id, 0);
+                }
+            }
+        }
+        for (topic, queues) in ends {
+            for (queue_id, end) in queues {
+                if let Some(end) = end {
+                    apply(topic, *queue_id, *end);
+                }
+            }
+        }
+    }
+
+    pub(super) fn set_snapshot(&self, inner: &mut StateLogInner, snapshot: Option<Range<u64>>) {
+        self.is_attached
+            .store(snapshot.is_some(), Ordering::Release);
+        inner.snapshot = snapshot;
+    }
+
+    /// Detaches the state and lets `change` replace it by a state from elsewhere. `end_offset` is
+    /// [`Self::end_offset`] from before that state was fetched. If records have arrived since, they
+    /// may be newer, and nothing happens.
+    pub fn detach(&self, end_offset: i64, change: impl FnOnce()) {
+        let mut inner = self.inner.lock();
+        if self.is_writer.load(Ordering::Acquire) || self.end_offset() != end_offset {
+            return;
+        }
+        self.catch_up_or_detach(&mut inner);
+        self.offsets.set_state_log_offset(end_offset);
+        self.set_snapshot(&mut inner, None);
+        change();
+    }
+
+    /// Catches up, and makes a detached state follow from the log again, because the master's does.
+    /// Returns false if this log has no snapshot.
+    pub fn attach(&self) -> bool {
+        let mut inner = self.inner.lock();
+        self.catch_up_or_detach(&mut inner);
+        if inner.snapshot.is_none() && !self.is_writer.load(Ordering::Acquire) {
+            let floor = self.offsets.state_log_offset();
+            self.offsets.set_state_log_offset(0);
+            self.must_reload.store(true, Ordering::Release);
+            self.catch_up_or_detach(&mut inner);
+            if let (None, Some(floor)) = (&inner.snapshot, floor) {
+                self.offsets.set_state_log_offset(floor);
+            }
+        }
+        inner.snapshot.is_some()
+    }
+}
+
+fn report_queue_error(topic: &str, queue_id: i32, result: Result<(), StoreError>) {
+    if let Err(error) = result {
+        tracing::error!(topic, queue_id, %error, "a queue does not end where it ended on the master");
+    }
+}
+
+fn total_size(records: &[StateRecordRef]) -> u64 {
+    records.iter().map(|record| u64::from(record.size)).sum()
+}

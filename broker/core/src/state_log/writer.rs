@@ -1,0 +1,431 @@
+//! Appends changes and snapshots to the state log, on the master.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use protocol::body::SetMessageRequestModeRequestBody;
+use protocol::message::{property, push_property};
+use store::{
+    AppendResult, AppendedRecord, DiskReservePriority, PutError, PutMessage, StoreError, TagsCode,
+};
+
+use super::record::{self, ITEMS_PER_ROW, StateRecordKind, StateRow};
+use super::{DeliveryProgress, StateLog, StateLogInner};
+use crate::metadata::topic::STATE_TOPIC;
+
+/// Size of a record's body, unless one row is larger.
+const MAX_RECORD_BYTES: u64 = 64 * 1024;
+/// A segment has room for at least this many records.
+const MIN_RECORDS_PER_SEGMENT: u64 = 8;
+/// A snapshot replaces the changes behind the last one when they are larger than twice that one,
+/// and than this. It limits what a start has to read.
+const MIN_CHANGE_BYTES: u64 = 4 << 20;
+/// A new segment gets a snapshot when the log has grown by this many times the last one's size.
+const LOG_BYTES_PER_SNAPSHOT_BYTE: u64 = 16;
+/// Limit of the wait until a snapshot is on disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a record is offered again to a busy log, and the pause before that.
+const BUSY_RETRIES: u32 = 50;
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+impl StateLog {
+    /// The periodic work: the writer appends what has changed, all others apply what has arrived.
+    pub fn tick(&self) {
+        let mut inner = self.inner.lock();
+        let safe_until = self.store.flushed().min(self.store.confirm_offset());
+        if let Some(snapshot) = inner.snapshot.as_ref().filter(|s| s.end <= safe_until) {
+            inner.releasable_until = snapshot.start;
+        }
+        if !self.is_writer() {
+            return self.catch_up_or_detach(&mut inner);
+        }
+        inner.needs_snapshot |= self.is_snapshot_due(&inner);
+        if let Err(error) = self.write_changes(&mut inner) {
+            tracing::debug!(%error, "offsets and progress are appended later");
+        }
+    }
+
+    /// Appends what has changed.
+    ///
+    /// # Errors
+    ///
+    /// If this broker is not the writer, or the log refuses. The changes are then appended later.
+    pub fn flush(&self) -> Result<(), PutError> {
+        self.write_changes(&mut self.inner.lock())
+    }
+
+    /// Appends the changes of topics, groups and users. Returns where the last of their records
+    /// ends; 0 if this writer has appended none.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::flush`].
+    pub fn flush_metadata(&self) -> Result<u64, PutError> {
+        let mut inner = self.inner.lock();
+        if self.has_unlogged_metadata() {
+            self.write_changes(&mut inner)?;
+        }
+        Ok(inner.metadata_end)
+    }
+
+    /// Whether [`Self::flush_metadata`] has something to append. Does not block.
+    pub fn has_unlogged_metadata(&self) -> bool {
+        self.unlogged_metadata_count() > 0
+    }
+
+    fn unlogged_metadata_count(&self) -> usize {
+        let metadata = self.metadata.get();
+        metadata.map_or(0, |metadata| metadata.committer.unlogged_count())
+    }
+
+    /// Notes that the first `count` unlogged changes are in the log below `end`.
+    fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
+        if let Some(metadata) = self.metadata.get().filter(|_| count > 0) {
+            metadata.committer.mark_logged(count);
+            inner.metadata_end = end;
+        }
+    }
+
+    /// Notes progress that needs no message in the log. The next [`Self::tick`] appends it.
+    pub fn note_progress(&self, progress: &DeliveryProgress) {
+        let mut inner = self.inner.lock();
+        if self.is_writer() {
+            inner.progress.merge(progress);
+        }
+    }
+
+    /// Appends due messages, and behind them the progress that includes them. `sources` are the
+    /// positions at which they have waited.
+    ///
+    /// # Errors
+    ///
+    /// As [`MessageStore::append_with`], or if this broker is not the writer. Nothing is appended
+    /// then.
+    pub fn append_delivery(
+        &self,
+        priority: DiskReservePriority,
+        messages: &[PutMessage<'_>],
+        sources: Vec<u64>,
+        progress: &DeliveryProgress,
+    ) -> Result<AppendResult, PutError> {
+        let mut inner = self.inner.lock();
+        self.prepare_append(&mut inner)?;
+        let encode = |rows: &[StateRow]| record::encode(rows, usize::MAX).concat();
+        let intent = (!self.store.is_raft_log()).then(|| encode(&[StateRow::Delivering(sources)]));
+        let body = encode(&progress.rows_since(&DeliveryProgress::default()));
+        let kind = StateRecordKind::Changes;
+        let appended = self.append(priority, intent.as_deref(), messages, kind, &body)?;
+        let size = |record: &AppendedRecord| u64::from(record.size);
+        let message_bytes: u64 = appended.records.iter().map(size).sum();
+        inner.change_bytes += appended.end - appended.phy_offset - message_bytes;
+        inner.progress.merge(progress);
+        inner.logged_progress.merge(progress);
+        Ok(appended)
+    }
+
+    /// Sets how a group consumes a topic. If the log refuses, a later snapshot contains it.
+    pub fn set_request_mode(&self, mode: SetMessageRequestModeRequestBody) {
+        let mut inner = self.inner.lock();
+        self.write_or_defer(&mut inner, StateRow::RequestMode(mode.clone()));
+        self.request_modes.set(mode);
+    }
+
+    /// Ends everything that belongs to a topic: queues, offsets, request modes and waiting
+    /// messages. `entry_end` is where the Raft entry ends that deletes it, in a dledger group.
+    ///
+    /// # Errors
+    ///
+    /// If its queues cannot be deleted.
+    pub fn delete_topic(&self, topic: &str, entry_end: Option<u64>) -> Result<(), StoreError> {
+        let mut inner = self.inner.lock();
+        // No message of the old topic may follow the record.
+        self.store.set_topic_blocked(topic, true);
+        let row = StateRow::TopicDeleted {
+            topic: topic.to_owned(),
+            position: None,
+        };
+        if let Some(position) = self.log_deletion(&mut inner, row, entry_end) {
+            self.forget_topic(topic, position);
+        }
+        let deleted = self.store.delete_topic(topic);
+        self.store.set_topic_blocked(topic, false);
+        deleted
+    }
+
+    /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
+    pub fn delete_group(&self, group: &str, offsets: bool, entry_end: Option<u64>) {
+        let mut inner = self.inner.lock();
+        let row = StateRow::GroupDeleted {
+            group: group.to_owned(),
+            offsets,
+        };
+        if self.log_deletion(&mut inner, row, entry_end).is_some() {
+            self.forget_group(group, offsets);
+        }
+    }
+
+    /// Returns the position of the deletion, or `None` if it is applied already.
+    fn log_deletion(
+        &self,
+        inner: &mut StateLogInner,
+        row: StateRow,
+        entry_end: Option<u64>,
+    ) -> Option<u64> {
+        self.catch_up_or_detach(inner);
+        // A member that restarts applies Raft entries again, which the state log has passed.
+        if !self.is_writer() && entry_end.is_some_and(|end| end <= inner.applied_position) {
+            return None;
+        }
+        // A follower defers it, too: its leader may fail between the entry and its own record.
+        let position = self.write_or_defer(inner, row).or(entry_end);
+        Some(position.unwrap_or_else(|| self.store.appended()))
+    }
+
+    /// Appends one row and returns its position, or leaves it to the next snapshot.
+    fn write_or_defer(&self, inner: &mut StateLogInner, row: StateRow) -> Option<u64> {
+        let written = self.write_rows(inner, vec![row]);
+        inner.needs_snapshot |= written.is_err();
+        written.ok()
+    }
+
+    /// Whether retention may delete this part of the log: a snapshot behind it is on disk. The
+    /// writer appends one if necessary.
+    pub fn can_release(&self, log: &Range<u64>) -> bool {
+        let mut inner = self.inner.lock();
+        self.catch_up_or_detach(&mut inner);
+        // On a full disk, a newer snapshot cannot be written before this part is deleted.
+        if inner.releasable_until >= log.end {
+            return true;
+        }
+        // If this part ends with the snapshot and nothing follows, a new one would only move it.
+        let is_last = |s: &Range<u64>| s.end <= log.end && s.end == self.store.appended();
+        let is_in_the_way = |s: &Range<u64>| s.start < log.end && !is_last(s);
+        if self.is_writer()
+            && inner.snapshot.as_ref().is_none_or(is_in_the_way)
+            && let Err(error) = self.write_snapshot(&mut inner)
+        {
+            tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
+        }
+        let Some(snapshot) = inner.snapshot.clone() else {
+            return true;
+        };
+        drop(inner);
+        snapshot.start >= log.end
+            && self.store.wait_flushed(snapshot.end, FLUSH_TIMEOUT)
+            && self.store.confirm_offset() >= snapshot.end
+    }
+
+    /// Copies of the log cannot ask for a snapshot when their own retention needs one, so nearly
+    /// every segment gets one.
+    fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
+        let (min, end) = (self.store.min_phy_offset(), self.store.appended());
+        let last = inner.snapshot.clone().unwrap_or(min..min);
+        let segment = |position: u64| position / self.store.segment_size();
+        let grown = end.saturating_sub(last.end);
+        inner.change_bytes > MIN_CHANGE_BYTES.max(2 * inner.snapshot_bytes)
+            || segment(end) > segment(last.start)
+                && grown > LOG_BYTES_PER_SNAPSHOT_BYTE * inner.snapshot_bytes
+    }
+
+    /// Changes count only behind a snapshot. The first one is written when it is needed, so that an
+    /// unused broker has an empty log.
+    fn prepare_append(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
+        if !self.is_writer() {
+            return Err(PutError::Busy("this broker is not the master of its group"));
+        }
+        if inner.needs_snapshot || inner.snapshot.is_none() {
+            self.write_snapshot(inner)?;
+        }
+        Ok(())
+    }
+
+    fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
+        let has_changes = self.offsets.has_unlogged()
+            || self.has_unlogged_metadata()
+            || inner.progress != inner.logged_progress;
+        if !has_changes && !inner.needs_snapshot && self.is_writer() {
+            return Ok(());
+        }
+        self.prepare_append(inner)?;
+        let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
+        let mut rows = inner.progress.rows_since(&inner.logged_progress);
+        rows.extend(offsets.iter().cloned().map(StateRow::Offsets));
+        if let Err(error) = self.write_rows(inner, rows) {
+            self.offsets.restore_unlogged(&offsets);
+            return Err(error);
+        }
+        inner.logged_progress = inner.progress.clone();
+        Ok(())
+    }
+
+    /// Appends the changes of topics, groups and users, and behind them these rows, which may
+    /// depend on them. Returns the position of the last record.
+    fn write_rows(&self, inner: &mut StateLogInner, rows: Vec<StateRow>) -> Result<u64, PutError> {
+        self.prepare_append(inner)?;
+        let (mut all, mut changes) = (Vec::new(), 0);
+        if let Some(metadata) = self.metadata.get() {
+            let unlogged = metadata.committer.unlogged();
+            changes = unlogged.len();
+            all = metadata.change_rows(unlogged, self.row_limit());
+        }
+        let has_barrier = rows.iter().any(StateRow::is_barrier);
+        all.extend(rows);
+        let mut last = 0..inner.metadata_end;
+        for body in record::encode(&all, self.record_limit()) {
+            let appended = self.write_record(StateRecordKind::Changes, &body)?;
+            inner.change_bytes += appended.end - appended.phy_offset;
+            last = appended.phy_offset..appended.end;
+            if has_barrier {
+                self.barrier.store(last.start, Ordering::Release);
+            }
+        }
+        self.mark_metadata_logged(inner, changes, last.end);
+        Ok(last.start)
+    }
+
+    fn write_snapshot(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
+        // It stays set if a part is refused, because the snapshot has taken the unlogged offsets.
+        inner.needs_snapshot = true;
+        let changes = self.unlogged_metadata_count();
+        let bodies = record::encode(&self.snapshot_rows(inner), self.record_limit());
+        // A part of it would be useless, and take the room that consumers need.
+        let size = || bodies.iter().map(Vec::len).sum();
+        self.store
+            .check_writable(DiskReservePriority::Essential, size)?;
+        let (mut extent, mut bytes) = (None::<Range<u64>>, 0);
+        for (at, body) in bodies.iter().enumerate() {
+            let kind = if at + 1 == bodies.len() {
+                StateRecordKind::SnapshotEnd
+            } else {
+                StateRecordKind::SnapshotPart
+            };
+            let appended = self.write_record(kind, body)?;
+            extent = Some(extent.map_or(appended.phy_offset, |e| e.start)..appended.end);
+            bytes += appended.end - appended.phy_offset;
+            self.barrier.store(appended.phy_offset, Ordering::Release);
+        }
+        if let (None, Some(extent)) = (&inner.snapshot, &extent) {
+            // Until it is on disk, a backup or a power cut leaves only the files, which must not
+            // get ahead of the log.
+            self.store.wait_flushed(extent.end, FLUSH_TIMEOUT);
+        }
+        self.mark_metadata_logged(inner, changes, extent.as_ref().map_or(0, |e| e.end));
+        self.set_snapshot(inner, extent);
+        (inner.snapshot_bytes, inner.change_bytes) = (bytes, 0);
+        inner.logged_progress = inner.progress.clone();
+        inner.needs_snapshot = false;
+        Ok(())
+    }
+
+    fn snapshot_rows(&self, inner: &StateLogInner) -> Vec<StateRow> {
+        // Read before the queue ends.
+        let position = self.store.appended();
+        let min = self.store.min_phy_offset();
+        self.deleted_topics.write().retain(|_, at| *at > min);
+        // Deletions come first, because they end the rows before them.
+        let deleted: BTreeMap<String, u64> =
+            self.deleted_topics.read().clone().into_iter().collect();
+        let mut rows: Vec<StateRow> = deleted
+            .into_iter()
+            .map(|(topic, at)| StateRow::TopicDeleted {
+                topic,
+                position: Some(at),
+            })
+            .collect();
+        if let Some(metadata) = self.metadata.get() {
+            rows.extend(metadata.snapshot_rows(self.row_limit()));
+        }
+        rows.extend(inner.progress.rows_since(&DeliveryProgress::default()));
+        let modes = self.request_modes.rows();
+        rows.extend(modes.into_iter().map(StateRow::RequestMode));
+        self.delivered.write().retain(|position| *position >= min);
+        let delivered = Vec::from_iter(self.delivered.read().iter().copied());
+        let delivered = delivered.chunks(ITEMS_PER_ROW).map(<[u64]>::to_vec);
+        rows.extend(delivered.map(StateRow::Delivered));
+        self.offsets.clear_unlogged();
+        let offsets = self.offsets.rows(ITEMS_PER_ROW);
+        rows.extend(offsets.into_iter().map(StateRow::Offsets));
+        for (topic, queue_ids) in self.store.queues() {
+            let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
+            let ends: Vec<(i32, Option<i64>)> = queue_ids
+                .into_iter()
+                .map(|id| (id, end(id)))
+                .filter(|(_, end)| *end != Some(0) && topic != STATE_TOPIC)
+                .collect();
+            rows.extend(ends.chunks(ITEMS_PER_ROW).map(|ends| StateRow::QueueEnds {
+                topic: topic.clone(),
+                ends: ends.to_vec(),
+            }));
+        }
+        let queue = self.store.find_queue(STATE_TOPIC, 0);
+        let first = queue.map_or(0, |queue| queue.end_offset());
+        rows.push(StateRow::SnapshotEnd { first, position });
+        rows
+    }
+
+    fn record_limit(&self) -> usize {
+        MAX_RECORD_BYTES.min(self.store.segment_size() / MIN_RECORDS_PER_SEGMENT) as usize
+    }
+
+    /// Size of a row with many topics, groups or users. It leaves room for encryption.
+    fn row_limit(&self) -> u64 {
+        self.record_limit() as u64 / 2
+    }
+
+    /// Waits a moment if the log is busy, so that a large snapshot need not begin again. A Raft log
+    /// may stay busy for as long as it has no majority.
+    fn write_record(&self, kind: StateRecordKind, body: &[u8]) -> Result<AppendResult, PutError> {
+        let mut retries = if self.store.is_raft_log() {
+            0
+        } else {
+            BUSY_RETRIES
+        };
+        loop {
+            let appended = self.append(DiskReservePriority::Essential, None, &[], kind, body);
+            self.store.drive();
+            if retries == 0 || !matches!(appended, Err(PutError::Busy(_))) {
+                return appended;
+            }
+            retries -= 1;
+            self.store.request_flush();
+            std::thread::sleep(BUSY_PAUSE);
+        }
+    }
+
+    /// Appends messages and a state record behind them. `intent` is the body of one before them.
+    fn append(
+        &self,
+        priority: DiskReservePriority,
+        intent: Option<&[u8]>,
+        messages: &[PutMessage<'_>],
+        kind: StateRecordKind,
+        body: &[u8],
+    ) -> Result<AppendResult, PutError> {
+        let queue = self.store.queue(STATE_TOPIC, 0).map_err(|error| {
+            tracing::error!(%error, "cannot open the queue of the state log");
+            PutError::Busy("the queue of the state log cannot be opened")
+        })?;
+        let mut properties = Vec::new();
+        push_property(&mut properties, property::TAGS, kind.tag().as_bytes());
+        let record = PutMessage {
+            queue: &queue,
+            flag: 0,
+            sys_flag: 0,
+            born_timestamp: self.clock.now_ms(),
+            born_host: self.store_host,
+            store_host: self.store_host,
+            reconsume_times: 0,
+            prepared_transaction_offset: 0,
+            body,
+            properties: &properties,
+            tags_code: TagsCode::Hash(kind.tags_code()),
+            unique_key: "",
+            keys: "",
+        };
+        let intent = intent.map(|body| PutMessage { body, ..record });
+        self.store
+            .append_with_state(priority, intent, messages, record)
+    }
+}
