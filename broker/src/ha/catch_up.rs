@@ -351,7 +351,7 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
     round
 }
 
-/// Whether a slave's log begins like this one and then differs.
+/// Whether both logs have records, and neither is known to continue the other.
 async fn has_diverged(node: &HaContext, address: &str, info: &HaPeerInfo) -> bool {
     let store = &node.broker.store;
     let other = RemoteCommitLog {
@@ -359,9 +359,11 @@ async fn has_diverged(node: &HaContext, address: &str, info: &HaPeerInfo) -> boo
         address,
     };
     info.segment_size == store.segment_size()
+        && !is_empty(store)
+        && !info.is_empty()
         && matches!(
             divergence::compare(store, &other, info).await,
-            Ok(CommitLogComparison::Until(_))
+            Ok(CommitLogComparison::Until(_) | CommitLogComparison::Nothing)
         )
 }
 

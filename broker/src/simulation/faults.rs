@@ -262,9 +262,10 @@ impl History {
     }
 
     /// The master is killed, and a slave that has all of its log sends what falls due to another
-    /// group. The master must not deliver that again.
+    /// group. The master must not deliver that again, unless the clock was set back: it then cannot
+    /// tell whose progress is newer.
     pub(super) fn let_slave_act(&mut self) {
-        if !self.environment.link.is_flowing() {
+        if !self.environment.link.is_flowing() || self.environment.time.was_set_back() {
             return;
         }
         self.transfer(u64::MAX);
@@ -407,7 +408,7 @@ impl History {
         self.note(format_args!(
             "the slave has {before} and follows from {after}"
         ));
-        if after > before {
+        if after > before || after == min {
             self.slave_lacks_until = Some(self.log_end());
         }
         self.end_step(self.log_end());

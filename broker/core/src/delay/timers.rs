@@ -164,7 +164,7 @@ impl PeerTimerProgress {
     }
 
     fn is_behind(&self, other: &TimerProgress) -> bool {
-        let place = |one: &TimerProgress| (one.read_time_ms, one.delivered_below);
+        let place = |one: &TimerProgress| (one.read_time_ms, one.delivered_below, one.queue_offset);
         !self.from_master && place(&self.progress) <= place(other)
     }
 }
@@ -720,6 +720,10 @@ impl TimerMessageService {
             return Ok(());
         }
         let store = &self.store;
+        // Progress must not wait for positions that are cut off.
+        let end = store.appended();
+        work.unsettled.retain(|(needed, _)| *needed <= end);
+        (work.end, work.settled.0) = (work.end.min(end), work.settled.0.min(end));
         let is_lost = |unit: &TimerIndexEntry| {
             let position = unit.phy_offset;
             // A dledger member that starts does not know yet how much of its log is committed.

@@ -349,7 +349,7 @@ impl UserManager {
         }
     }
 
-    /// Replaces the table by one that has seen more changes: that of a slave, or of the log.
+    /// Replaces the table by one with a later change: that of a slave, or of the log.
     /// Returns false if it has not.
     pub fn replace_if_newer(&self, other: UserTable) -> bool {
         let _one = self.changing.lock();
@@ -362,7 +362,11 @@ impl UserManager {
     }
 
     fn changed(&self, mut table: CompiledAclUserTable) {
-        table.data_version.next_version(self.clock.now_ms());
+        let version = &mut table.data_version;
+        version.next_version(self.clock.now_ms());
+        // A former master may have counted changes that the next one never had. With the time as a
+        // lower limit, the later change still has the higher counter.
+        version.counter = version.counter.max(version.timestamp);
         self.show(table);
         self.save();
     }
