@@ -2,8 +2,8 @@
 # Runs the project's tests, in two tiers.
 #
 #   ./test.sh           unit, integration and simulation tests: only Rust, no root, installs nothing
-#   ./test.sh system    lints, a full disk, stock clients, Kubernetes, instruction counts
-#   ./test.sh STAGE...  only these: unit, lint, disk, clients, e2e, cost
+#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, Kubernetes, instruction counts
+#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, e2e, cost
 #
 # The system tier installs what it needs, and lists what this machine could not run; with CI=true
 # that is a failure. Caches (cargo's target directory, Kubernetes, clients) are outside the
@@ -18,9 +18,9 @@ mkdir -p "$cache"
 stages=()
 for stage in "${@:-unit}"; do
   case $stage in
-    system) stages+=(lint disk clients e2e cost) ;;
-    unit | lint | disk | clients | e2e | cost) stages+=("$stage") ;;
-    *) echo "unknown stage: $stage (unit, system, lint, disk, clients, e2e, cost)" >&2; exit 2 ;;
+    system) stages+=(lint seeds disk clients e2e cost) ;;
+    unit | lint | seeds | disk | clients | e2e | cost) stages+=("$stage") ;;
+    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, e2e, cost)" >&2; exit 2 ;;
   esac
 done
 
@@ -131,6 +131,7 @@ for stage in "${stages[@]}"; do
       step "build of the tests" cargo test --workspace --locked --no-run
       # Most tests wait for something most of the time. Those that need a core take turns.
       step "unit and integration" env RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))}" cargo test --workspace --locked --no-fail-fast ;;
+    seeds) step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history ;;
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;

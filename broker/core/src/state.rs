@@ -532,6 +532,7 @@ impl BrokerState {
     /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the
     /// store has failed, or if the outcome has become unknown since `era`.
     pub fn wait_written(&self, end: u64, era: u64) -> bool {
+        self.store.drive();
         self.wait_for_log(era, INNER_PUT_TIMEOUT, || {
             self.store.confirm_offset() >= end
         })

@@ -541,12 +541,14 @@ async fn fetch_progress(
         let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
         asked.spawn(async move {
             let both = async {
+                let offsets = offsets_of(&client, &slave).await;
+                let info = peer::fetch_peer_info(&client, &slave).await.ok().flatten();
+                if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
+                    // It has not acted for the master, so it knows no more than the log.
+                    return (offsets, Ok(None), None);
+                }
                 let timers = fetch_timer_progress(&broker, &client, &slave, false).await;
-                (
-                    offsets_of(&client, &slave).await,
-                    delays_of(&client, &slave).await,
-                    timers,
-                )
+                (offsets, delays_of(&client, &slave).await, timers)
             };
             let (offsets, delays, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, both)
                 .await

@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 
 use self::history::History;
 
+/// `./test.sh system` runs those from here to 2,000.
 const SEEDS: Range<u64> = 0..600;
 /// No further seeds are tried after this many have failed.
 const MAX_FAILURES: usize = 20;
