@@ -49,7 +49,7 @@ jobs:
     steps:
     - uses: actions/checkout@v4
     - uses: Swatinem/rust-cache@v2
-    - run: ./test.sh
+    - run: ./test.sh unit seeds
 
   # The README's first command. macOS has one loopback address, so the pods get different ports.
   laptop:
