@@ -281,8 +281,8 @@ impl BrokerState {
     }
 
     /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
-    /// is short. Returns where the changes end in the state log, without waiting for a slave; `None`
-    /// if the log has refused them for now.
+    /// is short. Returns where the changes end in the state log, without waiting for a slave;
+    /// `None` if the log has refused them for now.
     pub async fn wait_for_metadata(
         &self,
         since: MetadataCommitEra,

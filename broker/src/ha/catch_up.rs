@@ -367,7 +367,8 @@ async fn has_diverged(node: &HaContext, address: &str, info: &HaPeerInfo) -> boo
         )
 }
 
-/// Whether the log of a slave continues this one. An empty log is moved to where the slave's begins.
+/// Whether the log of a slave continues this one. An empty log is moved to where the slave's
+/// begins.
 pub(super) async fn prepare_recovery(
     node: &HaContext,
     address: &str,

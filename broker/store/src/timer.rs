@@ -43,7 +43,8 @@ pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
 /// Length of a file's period in ms.
 const BUCKET_MS: i64 = 1 << 20;
-/// | due 8 | position in the log 8 | size of the record 4 | Java hash of the real topic 4 | kind 4 | CRC of the rest 4 |
+/// | due 8 | position in the log 8 | size of the record 4 | Java hash of the real topic 4 | kind 4
+/// | CRC of the rest 4 |
 const UNIT: usize = 32;
 /// Limit of units that are read at once.
 const READ_UNITS: usize = 8 << 10;

@@ -197,8 +197,8 @@ impl StateLog {
         self.read_position.load(Ordering::Acquire)
     }
 
-    /// Whether the offsets of a slave with this [`Self::read_position`] may belong to a deleted topic
-    /// or group, or be older than a reset. Does not block.
+    /// Whether the offsets of a slave with this [`Self::read_position`] may belong to a deleted
+    /// topic or group, or be older than a reset. Does not block.
     pub fn is_stale(&self, read_position: u64) -> bool {
         self.is_attached() && read_position <= self.barrier.load(Ordering::Acquire)
     }

@@ -94,8 +94,8 @@ pub(super) enum StateRow {
 }
 
 impl StateRow {
-    /// Whether this is a deletion or a reset. It ends what was committed to a slave before the slave
-    /// had it.
+    /// Whether this is a deletion or a reset. It ends what was committed to a slave before the
+    /// slave had it.
     pub(super) fn is_barrier(&self) -> bool {
         match self {
             Self::Offsets(row) => !row.resets.is_empty(),

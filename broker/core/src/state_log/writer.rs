@@ -101,8 +101,8 @@ impl StateLog {
     ///
     /// # Errors
     ///
-    /// As [`MessageStore::append_with`], or if this broker is not the writer. Nothing is appended
-    /// then.
+    /// As [`store::MessageStore::append_with`], or if this broker is not the writer. Nothing is
+    /// appended then.
     pub fn append_delivery(
         &self,
         priority: DiskReservePriority,

@@ -490,9 +490,9 @@ impl TopicConfigManager {
         true
     }
 
-    /// Copies this broker's table back from a slave (21), if the log does not have it. `whole`: the broker has lost its own
-    /// table, so the slave's is used. Otherwise the table with more changes is used. A topic that
-    /// exists only on this broker is kept.
+    /// Copies this broker's table back from a slave (21), if the log does not have it. `whole`: the
+    /// broker has lost its own table, so the slave's is used. Otherwise the table with more changes
+    /// is used. A topic that exists only on this broker is kept.
     pub fn recover_from_slave(
         &self,
         version: DataVersion,
