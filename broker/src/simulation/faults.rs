@@ -55,6 +55,8 @@ impl History {
 
     /// Returns where the log ended.
     fn end_master(&mut self) -> u64 {
+        // A record for which no response waits is written by a thread of the store.
+        self.store().drive();
         let end = self.log_end();
         self.pending.clear();
         self.environment.link.close();

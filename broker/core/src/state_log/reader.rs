@@ -81,13 +81,16 @@ impl StateLog {
             return;
         }
         let mut barriers = Vec::new();
+        let has_expired = offsets.start < self.store.min_offset(STATE_TOPIC, 0);
         let read = self.read(&self.records(offsets), |row, _| {
             barriers.extend(row.is_barrier().then_some(row));
         });
-        if read.is_err() || !barriers.is_empty() {
+        // A record that is gone may have ended any of them.
+        let is_complete = read.is_ok() && !has_expired;
+        if !is_complete || !barriers.is_empty() {
             self.offsets.retain_own_commits(|group, topic, queue_id| {
                 let ends = |row: &StateRow| row.ends_offset(group, topic, queue_id);
-                read.is_ok() && !barriers.iter().any(ends)
+                is_complete && !barriers.iter().any(ends)
             });
         }
     }

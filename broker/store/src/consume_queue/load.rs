@@ -26,10 +26,11 @@ impl ConsumeQueueStore {
         if expected.is_some_and(|expected| queue.max_offset() < expected.max) {
             self.rebuild(&queue)?;
         }
-        if queue.min_offset() == queue.max_offset()
-            && queue.max_offset() < end_if_empty
-            && !queue.has_files()
-        {
+        if queue.min_offset() == queue.max_offset() && queue.max_offset() < end_if_empty {
+            if queue.has_files() {
+                // They are left from a former log.
+                self.restart_queue(&queue, end_if_empty)?;
+            }
             let mut inner = queue.inner.lock();
             (inner.written, inner.tail_start) = (end_if_empty, end_if_empty);
             for offset in [&queue.min, &queue.max, &queue.next] {
