@@ -56,6 +56,9 @@ const MAX_RETAINED_BUFFER: usize = 256 * 1024;
 /// higher.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
+/// In `Connection::deferral_us`: the service gets a request that it has deferred.
+const RESUMED: u64 = u64::MAX;
+
 /// Why a call of [`Connection::invoke`] has no response.
 #[derive(Debug, thiserror::Error)]
 pub enum InvokeError {
@@ -196,6 +199,9 @@ pub struct Connection {
     open: AtomicBool,
     outbox: Mutex<Outbox>,
     in_flight: AtomicUsize,
+    /// For the request that the service has now: 0, the delay of [`Connection::defer_request`], or
+    /// [`RESUMED`]. Only the connection's task uses it.
+    deferral_us: AtomicU64,
     next_opaque: AtomicI32,
     waiting: Mutex<HashMap<i32, oneshot::Sender<RemotingCommand>>>,
     /// The user who signs the requests that are sent here.
@@ -260,6 +266,7 @@ impl Connection {
             open: AtomicBool::new(true),
             outbox: Mutex::default(),
             in_flight: AtomicUsize::new(0),
+            deferral_us: AtomicU64::new(0),
             next_opaque: AtomicI32::new(0),
             waiting: Mutex::default(),
             credentials,
@@ -328,6 +335,19 @@ impl Connection {
     /// Ends the count of [`Connection::begin_waiting`].
     pub fn end_waiting(&self, bytes: usize) {
         self.in_flight.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Called in [`RemotingService::request`] instead of a response: the service gets the same
+    /// request again after `delay`. Until then nothing is read, so later requests keep their order
+    /// and the peer is slowed down. Output is still written.
+    pub fn defer_request(&self, delay: Duration) {
+        let delay_us = delay.as_micros().clamp(1, u128::from(RESUMED - 1));
+        self.deferral_us.store(delay_us as u64, Ordering::Relaxed);
+    }
+
+    /// Whether the request that the service has now is one that it has deferred.
+    pub fn is_resumed(&self) -> bool {
+        self.deferral_us.load(Ordering::Relaxed) == RESUMED
     }
 
     /// Closes the connection. Output in the outbox may be lost.
@@ -597,6 +617,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         partial_since: None,
         greeted: false,
         stalled: false,
+        deferred_until: None,
         draining: None,
         armed: None,
     };
@@ -681,8 +702,11 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     partial_since: Option<Instant>,
     /// Whether the first byte was checked for TLS.
     greeted: bool,
-    /// Complete frames are waiting in the buffer, because there is too much unsent output.
+    /// Complete frames are waiting in the buffer, because there is too much unsent output or the
+    /// first one is deferred.
     stalled: bool,
+    /// When the service gets the first frame again, see [`Connection::defer_request`].
+    deferred_until: Option<Instant>,
     /// Set during a shutdown: the time until which output is still written.
     draining: Option<Instant>,
     /// The waker that the timer and the stop signal will wake. They are asked again only if it
@@ -710,6 +734,10 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
             if self.draining.is_some() && self.output.is_empty() {
                 return ConnectionCloseReason::Shutdown;
             }
+            if self.deferred_until.is_some() && timer.deadline() != self.deadline() {
+                timer.as_mut().reset(self.deadline());
+                self.armed = None;
+            }
             let event =
                 std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
                     .await;
@@ -725,6 +753,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                         }
                     }
                     if self.stalled
+                        && self.deferred_until.is_none()
                         && self.output.len() <= self.config.outbox_limit / 2
                         && let Err(end) = self.process(local)
                     {
@@ -745,6 +774,11 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                     }
                     if self.draining.is_some_and(|until| until <= now) {
                         return ConnectionCloseReason::Shutdown;
+                    }
+                    if self.deferred_until.is_some()
+                        && let Err(end) = self.resume(now, local)
+                    {
+                        return end;
                     }
                     if !self.stalled
                         && self
@@ -774,11 +808,27 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
 
     fn deadline(&self) -> Instant {
         let idle = self.active + self.config.idle;
-        match (self.draining, self.partial_since) {
+        match (self.draining.or(self.deferred_until), self.partial_since) {
             (Some(until), _) => until,
             (None, Some(since)) => idle.min(since + self.config.idle),
             (None, None) => idle,
         }
+    }
+
+    /// Gives the deferred request to the service again, if it is due. Its wait does not count as
+    /// idle time.
+    fn resume(
+        &mut self,
+        now: Instant,
+        local: &mut S::ConnectionState,
+    ) -> Result<(), ConnectionCloseReason> {
+        (self.active, self.partial_since) = (now, None);
+        if self.deferred_until.take_if(|until| *until <= now).is_none() {
+            return Ok(());
+        }
+        let deferral_us = &self.connection.deferral_us;
+        deferral_us.store(RESUMED, Ordering::Relaxed);
+        self.process(local)
     }
 
     /// Takes over the output that other threads have queued.
@@ -936,7 +986,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         end
     }
 
-    /// Handles the frame at `at` and returns its length; 0 if it is incomplete.
+    /// Handles the frame at `at` and returns its length; 0 if it is incomplete or deferred.
     fn frame(&mut self, at: usize, local: &mut S::ConnectionState) -> Result<usize, DecodeError> {
         let Some((length, rest)) = self.input[at..].split_first_chunk() else {
             return Ok(0);
@@ -972,6 +1022,15 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         if header.is_oneway() {
             // A oneway request is never answered, whatever the handler wrote.
             self.output.truncate(answered_from);
+        }
+        let deferral_us = self.connection.deferral_us.load(Ordering::Relaxed);
+        if deferral_us != 0 {
+            self.connection.deferral_us.store(0, Ordering::Relaxed);
+            if deferral_us != RESUMED {
+                self.deferred_until = Some(Instant::now() + Duration::from_micros(deferral_us));
+                self.stalled = true;
+                return Ok(0);
+            }
         }
         Ok(4 + length)
     }

@@ -12,6 +12,8 @@ const ECHO: i32 = 10;
 const LATER: i32 = 11;
 const CALL_BACK: i32 = 12;
 const BIG: i32 = 13;
+const DEFERRED: i32 = 14;
+const DEFERRAL: Duration = Duration::from_secs(300);
 const BIG_RESPONSE: usize = 64 * 1024;
 
 /// Returns bodies unchanged, answers some requests from another task, and counts calls.
@@ -64,6 +66,8 @@ impl RemotingService for EchoService {
                     );
                 });
             }
+            DEFERRED if connection.is_resumed() => answer(body).encode(out),
+            DEFERRED => connection.defer_request(DEFERRAL),
             BIG => answer(vec![7; BIG_RESPONSE].into()).encode(out),
             code => RemotingCommand::not_supported(code)
                 .reply_to(&request)
@@ -270,6 +274,7 @@ async fn memory_follows_what_arrived_and_not_what_was_declared() {
         partial_since: None,
         greeted: false,
         stalled: false,
+        deferred_until: None,
         draining: None,
         armed: None,
     };
@@ -658,4 +663,21 @@ async fn a_request_that_no_frame_holds_is_not_sent() {
         "{refused:?}"
     );
     assert!(connection.take_sent().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deferred_request_keeps_its_place_and_its_wait_is_no_idle_time() {
+    assert!(DEFERRAL > ServerConfig::default().idle);
+    let mut rig = rig(ServerConfig::default(), 1 << 16);
+    let mut frames = BytesMut::new();
+    for (opaque, code) in (0..).zip([ECHO, DEFERRED, ECHO, DEFERRED]) {
+        request(code, opaque, b"").encode(&mut frames);
+    }
+    rig.peer.write_all(&frames).await.unwrap();
+    let begun = Instant::now();
+    for (opaque, waits) in (0..).zip([0, 1, 1, 2]) {
+        assert_eq!(read_frame(&mut rig.peer).await.opaque, opaque);
+        assert_eq!(begun.elapsed().as_secs(), waits * DEFERRAL.as_secs());
+    }
+    assert_eq!(rig.service.requests.load(Ordering::Relaxed), 6);
 }
