@@ -210,7 +210,7 @@ fn finish_queue(
         for (offset, (position, ..)) in (next..).zip(&units) {
             let bytes = u64::try_from(*position)
                 .ok()
-                .and_then(|at| store.record_at(at));
+                .and_then(|at| store.record_at_known(at));
             let record = bytes.as_deref().map(MessageRecordView::parse);
             let is_read = record.is_some_and(|record| {
                 record.is_ok_and(|record| {

@@ -269,7 +269,9 @@ pub(crate) fn record_at(
 ) -> Option<Bytes> {
     let units = broker.store.query_consume_queue(topic, queue_id, offset, 1);
     let (phy_offset, ..) = *units.first()?;
-    let bytes = broker.store.record_at(u64::try_from(phy_offset).ok()?)?;
+    let bytes = broker
+        .store
+        .record_at_known(u64::try_from(phy_offset).ok()?)?;
     // The log may begin after this offset.
     let is_it = MessageRecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
     is_it.then_some(bytes)

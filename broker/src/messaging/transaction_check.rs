@@ -225,7 +225,7 @@ impl TransactionCheckService {
             for (phy_offset, ..) in units {
                 let bytes = u64::try_from(phy_offset)
                     .ok()
-                    .and_then(|at| store.record_at(at));
+                    .and_then(|at| store.record_at_known(at));
                 let Some(bytes) = bytes else { continue };
                 let Ok(op) = MessageRecordView::parse(&bytes) else {
                     continue;
@@ -441,7 +441,7 @@ impl TransactionCheckService {
         let store = &self.state.store;
         let units = store.query_consume_queue(TRANS_HALF_TOPIC, 0, offset, 1);
         let (phy_offset, ..) = *units.first()?;
-        let bytes = store.record_at(u64::try_from(phy_offset).ok()?)?;
+        let bytes = store.record_at_known(u64::try_from(phy_offset).ok()?)?;
         let is_it =
             MessageRecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
         is_it.then_some(bytes)

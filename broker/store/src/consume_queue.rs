@@ -246,6 +246,16 @@ impl ConsumeQueueStore {
         }
     }
 
+    /// A unit of a loaded queue, if it is in memory.
+    pub(crate) fn unit_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<CqUnit> {
+        let slot = self.slot(topic, queue_id)?;
+        let mut one = Vec::with_capacity(1);
+        if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
+            queue.units_in_memory(offset, 1, &mut one);
+        }
+        one.pop()
+    }
+
     fn slot(&self, topic: &str, queue_id: i32) -> Option<Arc<RwLock<LazyConsumeQueue>>> {
         self.topics.read().get(topic)?.get(&queue_id).cloned()
     }

@@ -638,7 +638,7 @@ impl ScheduleMessageService {
         if position >= self.expiring_until.load(Ordering::Relaxed) {
             return None;
         }
-        let bytes = self.store.record_at(position)?;
+        let bytes = self.store.record_at_known(position)?;
         let properties = MessageRecordView::parse(&bytes).ok()?.properties;
         (properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES)
             .then(|| timer_slot(due_at, precision_ms))

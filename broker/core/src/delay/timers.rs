@@ -517,7 +517,7 @@ impl TimerMessageService {
     }
 
     fn record(&self, phy_offset: u64) -> Option<TimerIndexEntry> {
-        let record = self.store.record_at(phy_offset)?;
+        let record = self.store.record_at_known(phy_offset)?;
         TimerIndexEntry::from_record(&record).map(|(unit, _)| unit)
     }
 

@@ -19,7 +19,7 @@ pub(super) struct DeliveryIntent {
 impl DeliveryIntent {
     /// Those of the sources whose copies are in the log.
     pub(super) fn delivered(&self, store: &MessageStore) -> &[u64] {
-        let Some(intent) = store.record_at(self.position) else {
+        let Some(intent) = store.record_at_known(self.position) else {
             return &[];
         };
         let Ok(appended_ms) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp) else {
@@ -27,13 +27,13 @@ impl DeliveryIntent {
         };
         let mut position = self.position + intent.len() as u64;
         let is_next = |source: &&u64| {
-            let mut copy = store.record_at(position);
+            let mut copy = store.record_at_known(position);
             if copy.is_none() {
                 // The rest of the segment may be padding.
                 position = position.next_multiple_of(store.segment_size());
-                copy = store.record_at(position);
+                copy = store.record_at_known(position);
             }
-            let (Some(copy), Some(source)) = (copy, store.record_at(**source)) else {
+            let (Some(copy), Some(source)) = (copy, store.record_at_known(**source)) else {
                 return false;
             };
             position += copy.len() as u64;

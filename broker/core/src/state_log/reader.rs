@@ -135,7 +135,7 @@ impl StateLog {
         mut each: impl FnMut(StateRow, u64),
     ) -> Result<(), StateRecordError> {
         for record in records {
-            let bytes = self.store.record_at(record.position);
+            let bytes = self.store.record_at_known(record.position);
             let view = bytes
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok())

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::commit_log::record;
 use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
-use crate::consume_queue::{ConsumeQueue, partition};
+use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
 /// Consumers that were running when their master went away are back within this time.
@@ -18,6 +18,11 @@ const MAX_QUERY: usize = 64;
 
 /// If the gap between two records is not larger than this, they are read together.
 const MAX_GAP: u64 = 16 << 10;
+
+fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
+    u64::try_from(unit.phy_offset) == Ok(record.phy_offset)
+        && usize::try_from(unit.size) == Ok(record.size)
+}
 
 impl MessageStore {
     /// Whether the record of a queue's unit is visible. A record enters its queue a moment before,
@@ -61,7 +66,7 @@ impl MessageStore {
                 found.push(if whole {
                     Some(place)
                 } else {
-                    let record = self.record_at(at);
+                    let record = self.record_at_known(at);
                     record
                         .filter(|r| r.len() == size as usize && record::is_valid(r, at))
                         .map(|record| {
@@ -76,9 +81,19 @@ impl MessageStore {
         found
     }
 
-    /// The whole record that begins at `phy_offset`; None if none does, or if it is not visible
-    /// yet.
+    /// The visible record at `phy_offset`, which may be any number, for example from a client. Only
+    /// a record that its queue lists at this position is returned. May read from disk.
     pub fn record_at(&self, phy_offset: u64) -> Option<Bytes> {
+        let bytes = self.record_at_known(phy_offset)?;
+        let record = StoredRecord::parse(&bytes, false)?;
+        let queue = self.find_queue(record.topic, record.queue_id)?;
+        let unit = self.queues.unit(&queue, record.queue_offset)?;
+        is_unit_of(unit, &record).then_some(bytes)
+    }
+
+    /// The visible record at a position that the store itself has reported, in a queue, an index or
+    /// the result of an append. May read from disk.
+    pub fn record_at_known(&self, phy_offset: u64) -> Option<Bytes> {
         let end = self.confirm_offset();
         if phy_offset < self.min_phy_offset() || phy_offset.checked_add(END_FILE_MIN_BLANK)? > end {
             return None;
@@ -114,8 +129,11 @@ impl MessageStore {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
-        StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
-        Some(bytes)
+        let record = StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
+        let unit =
+            self.queues
+                .unit_in_memory(record.topic, record.queue_id, record.queue_offset)?;
+        is_unit_of(unit, &record).then_some(bytes)
     }
 
     /// Returns up to `max` records whose key or unique key has the same hash as `key`, stored
@@ -146,7 +164,7 @@ impl MessageStore {
         QueryMessageResult {
             records: found
                 .into_iter()
-                .filter_map(|phy_offset| self.record_at(phy_offset))
+                .filter_map(|phy_offset| self.record_at_known(phy_offset))
                 .filter(wanted)
                 .collect(),
             index_last_update_timestamp: index.last_timestamp(),

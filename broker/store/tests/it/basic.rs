@@ -326,3 +326,18 @@ fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
         end > 0 && time(&dir.path().join("checkpoint"), 16) >= end
     });
 }
+
+#[test]
+fn only_a_record_that_its_queue_lists_is_found_by_its_position() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(small(dir.path()));
+    let [kept, unlisted] = ["kept", "deleted"].map(|topic| put(&store, topic, 0, b"a").phy_offset);
+    store.delete_topic("deleted").unwrap();
+    for _ in 0..2 {
+        assert!(store.record_at(kept).is_some() && store.record_in_memory(kept).is_some());
+        assert!(store.record_at_known(unlisted).is_some());
+        assert!(store.record_at(unlisted).is_none() && store.record_in_memory(unlisted).is_none());
+        // The same place in the queue now belongs to another record.
+        put(&store, "deleted", 0, b"b");
+    }
+}
