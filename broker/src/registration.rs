@@ -95,7 +95,7 @@ pub fn start(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let client = broker.node.client();
+    let client = broker.node.name_server_client();
     let (registrar, name) = (broker.node.registrar.clone(), broker.node.name().to_owned());
     client.set_handler(move |_, request| on_min_broker_id_change(&registrar, &name, &request));
     let worker = NamesrvRegistrationWorker {

@@ -103,6 +103,8 @@ pub struct BrokerState {
     /// Connections to other masters, for replies to producers that only they know, and for messages
     /// that are due while the master of this group is gone.
     pub masters: RemotingClient,
+    /// Connections for questions to name servers.
+    pub name_servers: RemotingClient,
     /// Routes for clients that ask this broker for them.
     pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
@@ -248,9 +250,10 @@ impl BrokerState {
         schedule: Arc<ScheduleMessageService>,
         timers: Arc<TimerMessageService>,
     ) -> Self {
-        let masters = node.client();
+        let (masters, name_servers) = (node.client(), node.name_server_client());
         Self {
-            routes: TopicRouteCache::new(masters.clone(), &node.settings.raw.namesrv_addr),
+            routes: TopicRouteCache::new(name_servers.clone(), &node.settings.raw.namesrv_addr),
+            name_servers,
             node,
             store,
             metadata,

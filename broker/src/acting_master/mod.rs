@@ -70,7 +70,7 @@ impl ActingMaster {
     }
 
     fn run(&self) {
-        let client = self.state.node.client();
+        let client = self.state.node.name_server_client();
         let mut watch = MasterAbsenceTracker::default();
         while !self.worker.is_stopped() {
             let view = self.view();

@@ -111,6 +111,7 @@ fn is_stored(code: i32) -> bool {
 /// See the description of this file.
 pub(super) struct EscapeSender {
     admin: AdminClient,
+    name_servers: AdminClient,
     runtime: Handle,
     own_name: String,
     /// Producer group of messages that have none.
@@ -123,7 +124,9 @@ impl EscapeSender {
         let config = &state.node.settings.raw;
         let (name, id) = (&config.broker_name, config.broker_id);
         Self {
-            admin: AdminClient::new(client, config.namesrv_addr.clone()).with_timeout(SEND_TIMEOUT),
+            admin: AdminClient::new(client, "").with_timeout(SEND_TIMEOUT),
+            name_servers: AdminClient::new(state.name_servers.clone(), config.namesrv_addr.clone())
+                .with_timeout(SEND_TIMEOUT),
             runtime: state.pools.blocking.runtime().clone(),
             own_name: name.clone(),
             inner_group: format!("InnerProducerGroup_{name}_{id}"),
@@ -138,7 +141,7 @@ impl EscapeSender {
         {
             return Ok(known);
         }
-        let route = self.admin.topic_route(topic).await;
+        let route = self.name_servers.topic_route(topic).await;
         let route = route.map_err(|error| format!("the route of {topic}: {error}"))?;
         let found = route.map_or_else(Vec::new, |route| destinations(&route, &self.own_name));
         let mut routes = self.routes.lock();

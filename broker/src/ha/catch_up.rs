@@ -289,7 +289,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
 /// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
 async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
     let config = &node.broker.node.settings.raw;
-    let admin = AdminClient::new(node.client.clone(), config.namesrv_addr.clone())
+    let admin = AdminClient::new(node.name_servers.clone(), config.namesrv_addr.clone())
         .with_timeout(NAMESRV_TIMEOUT);
     let mut round = CatchUpPollResult::default();
     let Ok(name_servers) = admin.name_server_addresses().await else {

@@ -254,6 +254,7 @@ struct HaContext {
     broker: Arc<BrokerState>,
     ha: Arc<HaService>,
     client: RemotingClient,
+    name_servers: RemotingClient,
     resolver: HostResolver,
 }
 
@@ -273,6 +274,7 @@ pub(crate) fn start(
         broker: Arc::clone(broker),
         ha: Arc::clone(ha),
         client: broker.node.client(),
+        name_servers: broker.node.name_server_client(),
         resolver: HostResolver::from_env(),
     };
     let listener = {

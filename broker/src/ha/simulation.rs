@@ -21,6 +21,7 @@ impl HaSteps {
         Self(HaContext {
             broker: Arc::clone(broker),
             ha: Arc::default(),
+            name_servers: client.clone(),
             client,
             resolver: HostResolver::from_env(),
         })

@@ -205,7 +205,7 @@ async fn forward(
     let header = header(request).ok()?;
     let name_servers = broker.node.settings.raw.namesrv_addr.clone();
     let admin =
-        AdminClient::new(broker.masters.clone(), name_servers).with_timeout(FORWARD_TIMEOUT);
+        AdminClient::new(broker.name_servers.clone(), name_servers).with_timeout(FORWARD_TIMEOUT);
     let route = admin.topic_route(&header.topic).await.ok()??;
     for master in route
         .broker_datas
@@ -215,7 +215,12 @@ async fn forward(
         let Some(address) = master.broker_addrs.get(&0) else {
             continue;
         };
-        let Ok(response) = admin.invoke(address, forwarded_request(request)).await else {
+        let passed = forwarded_request(request);
+        let Ok(response) = broker
+            .masters
+            .invoke(address, passed, FORWARD_TIMEOUT)
+            .await
+        else {
             continue;
         };
         let remark = response.remark.clone().unwrap_or_default();

@@ -155,7 +155,15 @@ impl BrokerNode {
         }
     }
 
-    /// A new client for requests to name servers and other brokers.
+    /// A new client for requests to name servers. They know no users, so it signs nothing.
+    pub fn name_server_client(&self) -> RemotingClient {
+        RemotingClient::new(ClientConfig {
+            tls: Some(Arc::clone(&self.tls)),
+            ..ClientConfig::default()
+        })
+    }
+
+    /// A new client for requests to other brokers, which signs as the broker's own user.
     pub fn client(&self) -> RemotingClient {
         RemotingClient::new(ClientConfig {
             tls: Some(Arc::clone(&self.tls)),
