@@ -35,6 +35,11 @@ impl<'a> EscapedHeaderText<'a> {
         self.bytes.is_empty()
     }
 
+    /// Whether [`Self::raw`] differs from the decoded text because of escapes.
+    pub fn is_escaped(&self) -> bool {
+        self.escaped
+    }
+
     /// An upper limit of the decoded length.
     pub fn max_len(&self) -> usize {
         self.bytes.len()

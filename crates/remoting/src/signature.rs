@@ -151,8 +151,19 @@ impl<'a> SignedRequest<'a> {
         let Ok(signature) = STANDARD.decode(signature.to_cow().trim()) else {
             return false;
         };
-        // No client escapes a name or sends one twice. Such a request has no valid signature.
+        // Every reader of the header must find the same fields. So a request has no valid signature
+        // if a name has escapes, or two values.
         self.fields.sort_by_key(|(name, _)| name.raw());
+        let mut is_ambiguous = false;
+        self.fields.dedup_by(|(name, value), (before, other)| {
+            let is_same = name.raw() == before.raw();
+            let is_repeated = is_same && value.raw() == other.raw();
+            is_ambiguous |= is_same && !is_repeated;
+            is_repeated
+        });
+        if is_ambiguous || self.fields.iter().any(|(name, _)| name.is_escaped()) {
+            return false;
+        }
         let odd = |(name, _): &(EscapedHeaderText<'_>, EscapedHeaderText<'_>)| {
             name.eq_bytes(UNIQUE_KEY_QUERY)
         };
@@ -187,6 +198,24 @@ mod tests {
             access_key: "RocketMQ".to_owned(),
             secret_key: secret.to_owned(),
             security_token: None,
+        }
+    }
+
+    #[test]
+    fn a_signed_header_has_one_value_for_each_name() {
+        let key = SigningKey::new("secret");
+        for (fields, signed, expected) in [
+            (r#""a":"1","b":"2""#, "12", true),
+            (r#""a":"1","a":"1""#, "1", true),
+            (r#""a":"1","a":"2""#, "12", false),
+            (r#""\u0061":"1""#, "1", false),
+        ] {
+            let signature = key.sign(signed);
+            let header =
+                format!(r#"{{"code":1,"extFields":{{{fields},"Signature":"{signature}"}}}}"#);
+            let header = RemotingHeaderView::parse(SerializeType::Json, header.as_bytes()).unwrap();
+            let is_signed = SignedRequest::read(&header, b"").is_signed_by(&key);
+            assert_eq!(is_signed, expected, "{fields}");
         }
     }
 

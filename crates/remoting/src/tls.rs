@@ -45,6 +45,8 @@ struct LoadedTlsConfig<T> {
     config: Arc<T>,
     /// Seconds since 1970; `None` without a certificate from a file.
     expires: Option<i64>,
+    /// On a side that accepts connections and verifies certificates: recognizes those of servers.
+    servers: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 
 impl<T> LoadedTlsConfig<T> {
@@ -364,22 +366,38 @@ impl TlsContext {
                 "it uses TLS, which tls.server.mode=disabled refuses",
             ))),
             (true, Some(server)) => {
-                let config = Arc::clone(&server.read().config);
-                // The state of a handshake is large. Connections without one should not pay for it.
-                let handshake =
-                    Box::pin(TlsAcceptor::from(config).accept(TcpStreamUnderTls(stream)));
-                let stream = with_handshake_timeout(handshake)
-                    .await
-                    .map(tokio_rustls::TlsStream::from);
-                stream
-                    .map(|stream| MaybeTlsStream::Tls(Box::new(AutoFlushTlsStream::new(stream))))
-                    .map_err(RejectedTlsConnection::from)
+                let stream = Self::handshake(stream, server).await;
+                stream.map_err(RejectedTlsConnection::from).and_then(|stream| {
+                    if self.is_for_peers(server) && !stream.is_certified() {
+                        let reason = "its certificate is only for clients, and tls.server.authPeers=true requires one for servers";
+                        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into());
+                    }
+                    Ok(stream)
+                })
             }
         };
         if accepted.is_err() {
             self.failed.fetch_add(1, Ordering::Relaxed);
         }
         accepted
+    }
+
+    async fn handshake(
+        stream: TcpStream,
+        server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>,
+    ) -> io::Result<MaybeTlsStream> {
+        let (config, servers) = {
+            let loaded = server.read();
+            (Arc::clone(&loaded.config), loaded.servers.clone())
+        };
+        // The state of a handshake is large. Connections without one should not pay for it.
+        let handshake = Box::pin(TlsAcceptor::from(config).accept(TcpStreamUnderTls(stream)));
+        let stream = with_handshake_timeout(handshake).await?;
+        let is_certified = servers
+            .zip(stream.get_ref().1.peer_certificates())
+            .is_some_and(|(servers, chain)| certificates::is_of_server(servers, chain));
+        let stream = AutoFlushTlsStream::new(stream.into(), is_certified);
+        Ok(MaybeTlsStream::Tls(Box::new(stream)))
     }
 
     fn is_for_peers(&self, server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>) -> bool {
@@ -452,6 +470,7 @@ impl TlsContext {
             .map_err(|error| io::Error::new(error.kind(), format!("TLS: {error}")))?;
         Ok(MaybeTlsStream::Tls(Box::new(AutoFlushTlsStream::new(
             stream.into(),
+            false,
         ))))
     }
 }

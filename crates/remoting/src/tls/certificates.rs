@@ -97,6 +97,7 @@ fn server_for(
     };
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
+    let mut servers = None;
     let builder = match client_auth {
         ClientAuth::None => builder.with_no_client_auth(),
         asked if verifies => {
@@ -109,6 +110,11 @@ fn server_for(
                     "tls.server.authClient=true or tls.server.authPeers=true",
                 ))?;
             let roots = roots(path, settings.server.extra_trust.as_ref())?;
+            let of_servers = WebPkiServerVerifier::builder_with_provider(
+                Arc::clone(&roots),
+                Arc::clone(&provider),
+            );
+            servers = Some(of_servers.build().map_err(|error| unusable(path, error))?);
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
             let verifier = match asked {
                 ClientAuth::Require => verifier,
@@ -128,6 +134,21 @@ fn server_for(
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
         expires,
+        servers,
+    })
+}
+
+/// Whether a chain that a connecting side has shown is also valid for a server. It is not if its
+/// extended key usage allows only client authentication.
+pub(super) fn is_of_server(
+    servers: Arc<WebPkiServerVerifier>,
+    chain: &[CertificateDer<'_>],
+) -> bool {
+    let any_name = Ipv4Addr::LOCALHOST.into();
+    chain.split_first().is_some_and(|(leaf, intermediates)| {
+        SkipHostnameVerification(servers)
+            .verify_server_cert(leaf, intermediates, &any_name, &[], UnixTime::now())
+            .is_ok()
     })
 }
 
@@ -249,6 +270,7 @@ fn client_with(
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
         expires,
+        servers: None,
     })
 }
 

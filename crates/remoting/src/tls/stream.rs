@@ -60,12 +60,17 @@ impl AsyncWrite for TcpStreamUnderTls {
 pub struct AutoFlushTlsStream {
     stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
     unflushed: bool,
+    is_certified: bool,
 }
 
 impl AutoFlushTlsStream {
-    pub(super) fn new(stream: tokio_rustls::TlsStream<TcpStreamUnderTls>) -> Self {
+    pub(super) fn new(
+        stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
+        is_certified: bool,
+    ) -> Self {
         Self {
             stream,
+            is_certified,
             // The last part of a handshake may not have left yet.
             unflushed: true,
         }
@@ -123,12 +128,12 @@ pub enum MaybeTlsStream {
 }
 
 impl MaybeTlsStream {
-    /// Whether the other side has shown a certificate. If the settings check certificates, it is a
-    /// valid one.
+    /// Whether this is an accepted connection whose other side has shown a verified certificate
+    /// that is valid for a server.
     pub fn is_certified(&self) -> bool {
         match self {
             Self::Plain(_) => false,
-            Self::Tls(encrypted) => encrypted.stream.get_ref().1.peer_certificates().is_some(),
+            Self::Tls(encrypted) => encrypted.is_certified,
         }
     }
 

@@ -50,11 +50,14 @@ impl TestCa {
     }
 
     /// Writes `NAME.pem` and `NAME.key`, and `ca.pem`. The certificate expires at the beginning of
-    /// the year.
+    /// the year. That of `application` is only for clients.
     fn sign(&self, directory: &Path, name: &str, expires: i32) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(expires, 1, 1);
+        if name == "application" {
+            params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
+        }
         let made = params.signed_by(&key, &self.issuer).unwrap();
         fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
         fs::write(directory.join(format!("{name}.pem")), made.pem()).unwrap();
@@ -222,10 +225,13 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
     assert!(echoes(&client(None), &address, 9).await);
 
     let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
-    let slave = TlsContext::from_pem(&PemBundle {
-        certificate: read("slave.pem"),
-        key: read("slave.key"),
-        trust: Some(read("ca.pem")),
+    own.sign(directory.path(), "application", 2100);
+    let [slave, application] = ["slave", "application"].map(|name| {
+        TlsContext::from_pem(&PemBundle {
+            certificate: read(&format!("{name}.pem")),
+            key: read(&format!("{name}.key")),
+            trust: Some(read("ca.pem")),
+        })
     });
     assert_eq!(expires(&read("slave.pem")), Some(4_102_444_800));
     let stranger = TlsContext::for_client(settings(directory.path(), "tls.enable=true\n"));
@@ -234,6 +240,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
     let address = listener.local_addr().unwrap().to_string();
     for (side, welcome) in [
         (slave.unwrap(), true),
+        (application.unwrap(), false),
         (stranger, false),
         (TlsContext::disabled(), false),
     ] {
