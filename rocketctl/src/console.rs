@@ -148,6 +148,7 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
             .map(|header| console::AuthProxy::new(header, args.proxy.clone())),
         hosts: args.hosts.iter().cloned().collect(),
         path: args.path.clone().unwrap_or_default(),
+        ..console::ConsoleSettings::default()
     };
     let console = ConsoleServer::open(args.listen, settings.clone())?;
     say!("{} shows {name_servers}", console.url());

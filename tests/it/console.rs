@@ -305,6 +305,8 @@ async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
 async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let settings = console::ConsoleSettings {
         sign_in: true,
+        allow_changes: true,
+        session_check_interval: Some(std::time::Duration::ZERO),
         ..console::ConsoleSettings::default()
     };
     let rig = TestCluster::start_with(|config| {
@@ -442,11 +444,31 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let stranger = ConsoleClient::start_as(admin.clone(), settings_elsewhere).await;
     assert_eq!(stranger.request("GET /", &asked("root"), "").await.0, 303);
 
-    let form = format!("token={token}");
+    // A form needs the token of its own session.
+    let token_of = async |cookie: &str| {
+        let (_, page) = browser.request("GET /topics", cookie, "").await;
+        let token = page.split("name=\"token\" value=\"").nth(1).unwrap();
+        token.split('"').next().unwrap().to_owned()
+    };
+    let (own, other) = (token_of(&cookies[0]).await, token_of(&cookies[1]).await);
     let headers = format!(
         "content-type: application/x-www-form-urlencoded\r\n{}",
         cookies[0]
     );
+    for (token, expected) in [(token, 403), (&other, 403), (&own, 303)] {
+        let form = format!("token={token}&name=kept&topic=orders&back=/messages");
+        let (status, page) = browser.request("POST /messages", &headers, &form).await;
+        assert_eq!(status, expected, "{page}");
+    }
+    let long = format!("token={token}&user={}", "a".repeat(17 << 10));
+    assert_eq!(browser.post("/sign-in", &long).await.0, 413);
+
+    // A session ends with its user.
+    assert_eq!(browser.request("GET /", &cookies[1], "").await.0, 200);
+    admin.delete_user(&broker, "clerk").await.unwrap();
+    assert_eq!(browser.request("GET /", &cookies[1], "").await.0, 303);
+
+    let form = format!("token={own}");
     browser.request("POST /sign-out", &headers, &form).await;
     assert_eq!(browser.request("GET /", &cookies[0], "").await.0, 303);
     rig.stop().await;
@@ -460,4 +482,22 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         "{response}"
     );
     rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_connections_give_way_to_new_ones() {
+    let admin = AdminClient::new(remoting::RemotingClient::default(), "");
+    let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
+    // Without a limit of connections, each would be told in the end that its form is late.
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        let mut stream = TcpStream::connect(browser.0).await.unwrap();
+        let head = "POST /sign-in HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\ncontent-type: application/x-www-form-urlencoded\r\n\r\n";
+        stream.write_all(head.as_bytes()).await.unwrap();
+        idle.push(stream);
+    }
+    assert_eq!(browser.request("GET /livez", "", "").await.0, 200);
+    let mut response = Vec::new();
+    let _ = idle[0].read_to_end(&mut response).await;
+    assert_eq!(String::from_utf8_lossy(&response), "");
 }

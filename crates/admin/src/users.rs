@@ -44,21 +44,28 @@ impl AdminClient {
             (user, SignInOutcome::Refused),
             (wrong, SignInOutcome::Known),
         ] {
-            // A heartbeat without groups needs a user, but no permission, and it changes nothing.
-            let request =
-                RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
             let client = self.signed_as(Some(Arc::new(credentials)));
-            match client.call(broker, request).await {
-                Ok(_) => {}
-                // Apache's 4.9 has the second code for all that its access control refuses.
-                Err(AdminError::Refused {
-                    code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
-                    ..
-                }) => return Ok(if_refused),
-                Err(error) => return Err(error),
+            if !client.is_accepted(broker).await? {
+                return Ok(if_refused);
             }
         }
         Ok(SignInOutcome::Unchecked)
+    }
+
+    /// Whether a broker accepts this client's user.
+    pub async fn is_accepted(&self, broker: &str) -> Result<bool> {
+        // A heartbeat without groups needs a user, but no permission, and it changes nothing.
+        let request =
+            RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
+        match self.call(broker, request).await {
+            Ok(_) => Ok(true),
+            // Apache's 4.9 has the second code for all that its access control refuses.
+            Err(AdminError::Refused {
+                code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
+                ..
+            }) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Creates a user.

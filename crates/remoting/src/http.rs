@@ -2,7 +2,7 @@
 //!
 //! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the
 //! broker's threads are busy or its disk hangs. [`HealthCheck`] provides the content of the
-//! responses. Only its metrics may block.
+//! responses. Only its metrics may block. [`serve_requests`] gives other HTTP servers the same limits.
 
 use std::convert::Infallible;
 use std::io;
@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,12 @@ const MAX_CONNECTIONS: usize = 64;
 
 /// A client that has not sent its request within this time is disconnected.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limit of a request's line and headers. Cookies of sign-in proxies take some kilobytes.
+const MAX_HEADER_BYTES: usize = 64 * 1024;
+
+/// Pause after a failed accept, for example when the process has no more file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// At the end, metrics that are being collected get this time. A disk that hangs must not keep the
 /// process alive.
@@ -174,8 +180,7 @@ async fn accept_loop(
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let port = listener.local_addr()?.port();
-    let mut connections = JoinSet::new();
-    let mut open: Vec<(IpAddr, AbortHandle)> = Vec::new();
+    let mut connections = HttpConnectionSet::new(MAX_CONNECTIONS);
     let collector = Arc::new(Semaphore::new(1));
     let asked = given_up
         .as_ref()
@@ -186,43 +191,22 @@ async fn accept_loop(
             biased;
             () = shutdown.cancelled() => return Ok(()),
             () = asked.cancelled() => break,
-            Some(_) = connections.join_next() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => {
-                    evict_connection(&mut open);
+            (stream, peer) = connections.accept(&listener) => {
+                let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
+                // Only programs on this machine can need the port.
+                let local = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
+                let given_up = given_up.clone().filter(|_| local);
+                connections.spawn(stream, peer, move |request| {
+                    let release = given_up.clone().filter(|_| request.method().as_str() == listen::RELEASE);
                     let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
-                    // Only programs on this machine can need the port.
-                    let local = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
-                    let given_up = given_up.clone().filter(|_| local);
-                    let task = connections.spawn(async move {
-                        let service = service_fn(move |request: Request<Incoming>| {
-                            let release = given_up.clone().filter(|_| request.method().as_str() == listen::RELEASE);
-                            let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
-                            async move {
-                                Ok::<_, Infallible>(match release {
-                                    Some(given_up) => given_up.release().await,
-                                    None => handle_request(&request, health, collector).await,
-                                })
-                            }
-                        });
-                        let served = hyper::server::conn::http1::Builder::new()
-                            .timer(TokioTimer::new())
-                            .header_read_timeout(HEADER_TIMEOUT)
-                            .serve_connection(TokioIo::new(stream), service)
-                            .await;
-                        if let Err(error) = served {
-                            tracing::debug!(%error, "HTTP connection ended");
-                        }
-                    });
-                    open.push((peer.ip(), task));
-                    // Serve this connection before later ones can replace it.
-                    tokio::task::yield_now().await;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "accept failed");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-            },
+                    async move {
+                        Ok(match release {
+                            Some(given_up) => given_up.release().await,
+                            None => handle_request(&request, health, collector).await,
+                        })
+                    }
+                });
+            }
         }
     }
     drop(listener);
@@ -234,19 +218,99 @@ async fn accept_loop(
     }
     tokio::select! {
         () = shutdown.cancelled() => {}
-        () = async { while connections.join_next().await.is_some() {} } => {}
+        () = async { while connections.tasks.join_next().await.is_some() {} } => {}
     }
     Ok(())
 }
 
-/// At the limit, closes the oldest connection of the host that has the most.
-fn evict_connection(open: &mut Vec<(IpAddr, AbortHandle)>) {
-    open.retain(|(_, task)| !task.is_finished());
-    let of_same_host = |at: &usize| open.iter().filter(|(ip, _)| *ip == open[*at].0).count();
-    if open.len() >= MAX_CONNECTIONS
-        && let Some(oldest) = (0..open.len()).rev().max_by_key(of_same_host)
+/// Serves HTTP/1 until the future is dropped, which closes all connections. Headers have a limit of
+/// bytes and time; `respond` must limit the bodies that it reads. A connection beyond
+/// `max_connections` replaces the oldest one of the host that has the most.
+pub async fn serve_requests<F, B>(
+    listener: TcpListener,
+    max_connections: usize,
+    respond: impl Fn(Request<Incoming>, SocketAddr) -> F + Clone + Send + 'static,
+) -> Infallible
+where
+    F: Future<Output = Result<Response<B>, Infallible>> + Send + 'static,
+    B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+{
+    let mut connections = HttpConnectionSet::new(max_connections);
+    loop {
+        let (stream, peer) = connections.accept(&listener).await;
+        let respond = respond.clone();
+        connections.spawn(stream, peer, move |request| respond(request, peer));
+    }
+}
+
+/// The open connections of one port.
+struct HttpConnectionSet {
+    limit: usize,
+    tasks: JoinSet<()>,
+    /// Oldest first.
+    open: Vec<(IpAddr, AbortHandle)>,
+}
+
+impl HttpConnectionSet {
+    fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            tasks: JoinSet::new(),
+            open: Vec::new(),
+        }
+    }
+
+    async fn accept(&mut self, listener: &TcpListener) -> (TcpStream, SocketAddr) {
+        // Serve the last connection before later ones can replace it.
+        tokio::task::yield_now().await;
+        loop {
+            tokio::select! {
+                biased;
+                Some(_) = self.tasks.join_next() => {}
+                accepted = listener.accept() => match accepted {
+                    Ok(accepted) => return accepted,
+                    Err(error) => {
+                        tracing::debug!(%error, "accept failed");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                },
+            }
+        }
+    }
+
+    fn spawn<F, B>(
+        &mut self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        respond: impl Fn(Request<Incoming>) -> F + Send + 'static,
+    ) where
+        F: Future<Output = Result<Response<B>, Infallible>> + Send + 'static,
+        B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
-        open.remove(oldest).1.abort();
+        self.make_room();
+        let served = hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_buf_size(MAX_HEADER_BYTES)
+            .serve_connection(TokioIo::new(stream), service_fn(respond));
+        let task = self.tasks.spawn(async move {
+            if let Err(error) = served.await {
+                tracing::debug!(%error, "HTTP connection ended");
+            }
+        });
+        self.open.push((peer.ip(), task));
+    }
+
+    /// At the limit, closes the oldest connection of the host that has the most.
+    fn make_room(&mut self) {
+        let open = &mut self.open;
+        open.retain(|(_, task)| !task.is_finished());
+        let of_same_host = |at: &usize| open.iter().filter(|(ip, _)| *ip == open[*at].0).count();
+        if open.len() >= self.limit
+            && let Some(oldest) = (0..open.len()).rev().max_by_key(of_same_host)
+        {
+            open.remove(oldest).1.abort();
+        }
     }
 }
 

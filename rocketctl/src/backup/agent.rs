@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
+use tower_service::Service as _;
 
 use super::{BackupCreateArgs, before, now_ms, report};
 use crate::output::time;
@@ -53,6 +54,8 @@ const ABORT_FILE: &str = "abort";
 const SECRET: &str = "ROCKETMQ_SECRET_KEY";
 /// Limit of names that are remembered. The object store has them all.
 const MAX_NAMES: usize = 256;
+/// Limit of open connections. The operator and a metrics collector need one each.
+const MAX_CONNECTIONS: usize = 64;
 
 /// What a request asks for: `PUT /backups/NAME?id=…&keepSeconds=…`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -437,11 +440,13 @@ fn serve(address: SocketAddr, shared: Arc<BackupAgentState>) -> Result<()> {
         .route("/backups", get(state))
         .route("/backups/{name}", put(ask))
         .with_state(shared);
-    tokio::spawn(async move {
-        if let Err(error) = axum::serve(listener, app).await {
-            eprintln!("{address} is not served any more: {error}");
-        }
-    });
+    // No request has a body that is read.
+    let respond = move |request, _| app.clone().call(request);
+    tokio::spawn(remoting::http::serve_requests(
+        listener,
+        MAX_CONNECTIONS,
+        respond,
+    ));
     Ok(())
 }
 

@@ -18,10 +18,11 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use admin::{AdminClient, is_valid_name};
 use axum::Router;
-use axum::extract::Request;
+use axum::extract::{ConnectInfo, DefaultBodyLimit, Request};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, REFERRER_POLICY,
     X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
@@ -31,6 +32,7 @@ use axum::middleware::{map_request_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
+use tower_service::Service as _;
 
 pub use self::proxy::{AuthProxy, HeaderName, IpNet, network};
 use self::request_context::{ConsolePageError, ConsoleUrlPrefix, JsonRequested, Templates};
@@ -40,6 +42,13 @@ use crate::cache::ConsoleClusterCache;
 /// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its
 /// dashboard.
 pub const DEFAULT_PORT: u16 = 8090;
+
+/// Limit of open connections; a browser opens up to six.
+const MAX_CONNECTIONS: usize = 256;
+/// Limit of a form, which may contain a message to send.
+const MAX_FORM_BYTES: usize = 2 << 20;
+/// Limit of the forms that need no session.
+const MAX_SIGN_IN_FORM_BYTES: usize = 16 << 10;
 
 /// What the console may do.
 #[derive(Clone, Debug, Default)]
@@ -57,13 +66,17 @@ pub struct ConsoleSettings {
     /// The path below which a proxy serves the console, such as `/console`, for proxies that do not
     /// send `X-Forwarded-Prefix`. Empty: the root. See [`is_valid_base_path`].
     pub path: String,
+    /// After this time the brokers are asked again whether they accept the user of a session.
+    /// Default: 30 s.
+    pub session_check_interval: Option<Duration>,
 }
 
 struct ConsoleAppState {
     cluster: Arc<ConsoleClusterCache>,
     settings: ConsoleSettings,
     templates: Templates,
-    /// Only pages of this process know it, so other sites cannot send forms.
+    /// For forms of visitors without a session. Only pages of this process know it, so other sites
+    /// cannot send forms.
     token: String,
     /// Whether only this computer reaches the console.
     local: bool,
@@ -89,13 +102,14 @@ pub async fn serve(
         sessions: ConsoleSessionStore::default(),
         by_proxy: proxy::AuthProxyUserCache::default(),
     });
-    let server = axum::serve(
-        listener,
-        router(app).into_make_service_with_connect_info::<SocketAddr>(),
-    );
+    let router = router(app);
+    let respond = move |mut request: Request<_>, peer| {
+        request.extensions_mut().insert(ConnectInfo(peer));
+        router.clone().call(request)
+    };
     // Open connections of browsers do not delay the end.
     tokio::select! {
-        served = server => served,
+        never = remoting::http::serve_requests(listener, MAX_CONNECTIONS, respond) => match never {},
         () = stop => Ok(()),
     }
 }
@@ -107,6 +121,7 @@ fn token() -> io::Result<String> {
 }
 
 fn router(app: Arc<ConsoleAppState>) -> Router {
+    let small = DefaultBodyLimit::max(MAX_SIGN_IN_FORM_BYTES);
     let pages = Router::new()
         .route("/", get(overview::cluster))
         .route("/clients", get(overview::clients))
@@ -144,8 +159,12 @@ fn router(app: Arc<ConsoleAppState>) -> Router {
         )
         .fallback(request_context::not_found_page)
         .layer(map_request_with_state(app.clone(), sign_in::check))
-        .route("/sign-in", get(sign_in::page).post(sign_in::log_in))
-        .route("/sign-out", post(sign_in::log_out))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .route(
+            "/sign-in",
+            get(sign_in::page).post(sign_in::log_in).layer(small),
+        )
+        .route("/sign-out", post(sign_in::log_out).layer(small))
         .route("/assets/{name}", get(asset))
         .route("/livez", get(async || "ok\n"))
         .with_state(app.clone());

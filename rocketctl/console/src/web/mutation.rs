@@ -1,6 +1,7 @@
 //! Requests that change something.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
@@ -11,6 +12,9 @@ use serde::Serialize;
 
 use super::ConsoleAppState;
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
+
+/// Time in which a form must arrive, after its headers.
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A form of one of our own pages. Whoever takes this has a request that may change the cluster.
 pub(super) struct ConsoleMutationRequest {
@@ -29,7 +33,7 @@ impl FromRequest<Arc<ConsoleAppState>> for ConsoleMutationRequest {
         let Ok(visit) = ConsoleRequestContext::from_request_parts(&mut parts, app).await;
         let request = Request::from_parts(parts.clone(), body);
         let form = if app.settings.allow_changes {
-            read(request, &parts.headers, app).await
+            read(request, &parts.headers, &[&visit.form_token]).await
         } else {
             Err(ConsolePageError::new(
                 StatusCode::FORBIDDEN,
@@ -46,10 +50,11 @@ impl FromRequest<Arc<ConsoleAppState>> for ConsoleMutationRequest {
 /// The fields of a form that one of our own pages has sent.
 pub(super) struct CsrfVerifiedForm(Vec<(String, String)>);
 
+/// Reads a form, which must have one of these tokens.
 pub(super) async fn read(
     request: Request,
     headers: &HeaderMap,
-    app: &Arc<ConsoleAppState>,
+    tokens: &[&str],
 ) -> Result<CsrfVerifiedForm, ConsolePageError> {
     let forbidden = |why: &str| ConsolePageError::new(StatusCode::FORBIDDEN, why);
     if !is_same_origin(headers) {
@@ -64,14 +69,16 @@ pub(super) async fn read(
             "A form was expected.",
         ));
     }
-    let body = Bytes::from_request(request, app)
+    let too_slow = "The form did not arrive in time.";
+    let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(request, &()))
         .await
+        .map_err(|_| ConsolePageError::new(StatusCode::REQUEST_TIMEOUT, too_slow))?
         .map_err(|error| ConsolePageError::new(error.status(), error.body_text()))?;
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
     let token = fields.iter().find(|(name, _)| name == "token");
-    if token.is_none_or(|(_, token)| *token != app.token) {
+    if token.is_none_or(|(_, token)| !tokens.contains(&token.as_str())) {
         return Err(forbidden(
-            "The console was started again since this page was loaded. Load the page again.",
+            "This page is from an earlier session. Load the page again.",
         ));
     }
     Ok(CsrfVerifiedForm(fields))

@@ -112,9 +112,10 @@ impl AuthProxyUserCache {
             all.clear();
         }
         let same = all.get(user).filter(|e| e.credentials == credentials);
-        let viewer = same
-            .map(|entry| entry.viewer.clone())
-            .unwrap_or_else(|| ConsoleUserContext::new(app, &credentials, true));
+        let viewer = match same {
+            Some(entry) => entry.viewer.clone(),
+            None => ConsoleUserContext::new(app, &credentials, true, None)?,
+        };
         let entry = AuthProxyUserEntry {
             credentials,
             viewer: viewer.clone(),

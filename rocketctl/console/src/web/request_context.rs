@@ -38,6 +38,8 @@ pub(super) struct ConsoleRequestContext {
     /// What the user who has signed in sees of the cluster.
     pub(super) cluster: Arc<ConsoleClusterCache>,
     user: Option<String>,
+    /// What this visitor's forms must contain.
+    pub(super) form_token: String,
     /// Whether the console can sign this user out.
     leaves: bool,
     prefix: String,
@@ -98,6 +100,9 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
                 .map_or(&app.cluster, |viewer| &viewer.cluster)
                 .clone(),
             user: viewer.map(|viewer| viewer.user.clone()),
+            form_token: viewer
+                .map_or(&app.token, |viewer| &viewer.form_token)
+                .clone(),
             leaves: viewer.is_some_and(|viewer| !viewer.by_proxy),
             path: parts.uri.path().to_owned(),
             json,
@@ -247,7 +252,7 @@ impl ConsoleRequestContext {
         templates.add_global("zone", self.reader.zone_name());
         templates.add_global("theme", self.theme);
         templates.add_global("changes", self.app.settings.allow_changes);
-        templates.add_global("token", self.app.token.clone());
+        templates.add_global("token", self.form_token.clone());
         templates.add_global("user", self.user.clone());
         templates.add_global("leaves", self.leaves);
         let page = Value::from(Serde(page));

@@ -2,6 +2,7 @@
 //! whose requests are signed with their secret, so the brokers decide what a page shows and
 //! changes.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +14,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures::StreamExt as _;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use remoting::Credentials;
 use serde::Serialize;
@@ -27,8 +30,12 @@ use crate::cache::ConsoleClusterCache;
 
 /// Somebody who has not used the console for this time has to sign in again.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
-/// The ones that were not used for the longest time end if there are more.
+/// Limit of all sessions. Beyond it, the user with the most sessions loses one.
 const MAX_SESSIONS: usize = 1_000;
+/// Limit of one user's sessions. Beyond it, the one that was not used for the longest time ends.
+const MAX_SESSIONS_PER_USER: usize = 50;
+/// See [`super::ConsoleSettings::session_check_interval`].
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// People who are signing in at the same time. Together with [`FAILED_LOGIN_DELAY`], this limits
 /// how fast passwords can be guessed.
 const MAX_ATTEMPTS: usize = 64;
@@ -45,25 +52,46 @@ pub(super) struct ConsoleUserContext {
     /// Whether a proxy has said who this is. Then only the proxy can end it.
     pub(super) by_proxy: bool,
     pub(super) cluster: Arc<ConsoleClusterCache>,
+    /// Only the pages of this session know it.
+    pub(super) form_token: String,
 }
 
 impl ConsoleUserContext {
-    pub(super) fn new(app: &ConsoleAppState, credentials: &Credentials, by_proxy: bool) -> Self {
-        let signed = Some(Arc::new(credentials.clone()));
-        Self {
+    /// `cluster` is what other sessions with the same credentials see.
+    pub(super) fn new(
+        app: &ConsoleAppState,
+        credentials: &Credentials,
+        by_proxy: bool,
+        cluster: Option<Arc<ConsoleClusterCache>>,
+    ) -> Result<Self, ConsolePageError> {
+        let cluster = cluster.unwrap_or_else(|| {
+            let signed = Some(Arc::new(credentials.clone()));
+            Arc::new(ConsoleClusterCache::new(
+                app.cluster.admin().signed_as(signed),
+            ))
+        });
+        Ok(Self {
             user: credentials.access_key.clone(),
             by_proxy,
-            cluster: Arc::new(ConsoleClusterCache::new(
-                app.cluster.admin().signed_as(signed),
-            )),
-        }
+            cluster,
+            form_token: secret()?,
+        })
     }
 }
 
+fn secret() -> Result<String, ConsolePageError> {
+    token().map_err(|error| {
+        ConsolePageError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+    })
+}
+
+#[derive(Clone)]
 struct ConsoleSession {
     credentials: Credentials,
     viewer: ConsoleUserContext,
     used: Instant,
+    /// When the brokers were last asked about the credentials.
+    checked: Instant,
 }
 
 pub(super) struct ConsoleSessionStore {
@@ -82,46 +110,100 @@ impl Default for ConsoleSessionStore {
 }
 
 impl ConsoleSessionStore {
-    fn find(
-        &self,
-        is_wanted: impl Fn(&str, &ConsoleSession) -> bool,
-    ) -> Option<ConsoleUserContext> {
+    fn find(&self, is_wanted: impl Fn(&str, &ConsoleSession) -> bool) -> Option<ConsoleSession> {
         let mut all = self.all.lock();
         all.retain(|_, session| session.used.elapsed() < SESSION_IDLE_TIMEOUT);
         let (_, session) = all.iter_mut().find(|(key, s)| is_wanted(key, s))?;
         session.used = Instant::now();
-        Some(session.viewer.clone())
+        Some(session.clone())
     }
 
-    /// All sessions of a user share the responses of the brokers.
-    fn of(&self, credentials: &Credentials) -> Option<ConsoleUserContext> {
-        self.find(|_, session| session.credentials == *credentials)
+    /// The user of a session. All sessions with the same credentials end when the brokers refuse
+    /// them. They stay while no broker answers, which the pages show.
+    async fn viewer(
+        &self,
+        app: &ConsoleAppState,
+        is_wanted: impl Fn(&str, &ConsoleSession) -> bool,
+    ) -> Option<ConsoleUserContext> {
+        let session = self.find(is_wanted)?;
+        let interval = app.settings.session_check_interval;
+        if session.checked.elapsed() < interval.unwrap_or(SESSION_CHECK_INTERVAL) {
+            return Some(session.viewer);
+        }
+        let is_refused = is_refused(app, &session.viewer).await;
+        self.all.lock().retain(|_, other| {
+            let is_same = other.credentials == session.credentials;
+            if is_same {
+                other.checked = Instant::now();
+            }
+            !(is_same && is_refused)
+        });
+        (!is_refused).then_some(session.viewer)
     }
 
     fn begin(
         &self,
         app: &ConsoleAppState,
         credentials: Credentials,
-    ) -> std::io::Result<(String, ConsoleUserContext)> {
-        let viewer = self.of(&credentials);
-        let viewer = viewer.unwrap_or_else(|| ConsoleUserContext::new(app, &credentials, false));
-        let key = token()?;
+    ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
+        // All sessions of a user share the responses of the brokers.
+        let other = self.find(|_, session| session.credentials == credentials);
+        let cluster = other.map(|session| session.viewer.cluster);
+        let viewer = ConsoleUserContext::new(app, &credentials, false, cluster)?;
+        let key = secret()?;
         let session = ConsoleSession {
             credentials,
             viewer: viewer.clone(),
             used: Instant::now(),
+            checked: Instant::now(),
         };
         let mut all = self.all.lock();
-        if all.len() >= MAX_SESSIONS {
-            let oldest = all
-                .iter()
-                .min_by_key(|(_, session)| session.used)
-                .map(|(key, _)| key.clone());
-            oldest.and_then(|key| all.remove(&key));
+        let sessions: Vec<_> = all
+            .iter()
+            .map(|(key, session)| (key.as_str(), session.viewer.user.as_str(), session.used))
+            .collect();
+        if let Some(key) = session_to_end(&sessions, &viewer.user).map(str::to_owned) {
+            all.remove(&key);
         }
         all.insert(key.clone(), session);
         Ok((key, viewer))
     }
+}
+
+/// The session that must end before `user` gets another one. Each is given as its key, its user,
+/// and the time of its last use.
+fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Option<&'a str> {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    for (_, owner, _) in sessions {
+        *counts.entry(owner).or_default() += 1;
+    }
+    let is_at_limit = counts.get(user) >= Some(&MAX_SESSIONS_PER_USER);
+    if !is_at_limit && sessions.len() < MAX_SESSIONS {
+        return None;
+    }
+    let candidates = sessions
+        .iter()
+        .filter(|(_, owner, _)| !is_at_limit || *owner == user);
+    let ended = candidates.min_by_key(|(_, owner, used)| (Reverse(counts[owner]), *used));
+    ended.map(|(key, ..)| *key)
+}
+
+/// Whether a master refuses the user and none accepts them. A new one may not have all users yet.
+async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool {
+    let masters = app.cluster.reader().masters().await.unwrap_or_default();
+    let mut asked: FuturesUnordered<_> = masters
+        .iter()
+        .map(|(_, address)| viewer.cluster.admin().is_accepted(address))
+        .collect();
+    let mut is_refused = false;
+    while let Some(response) = asked.next().await {
+        match response {
+            Ok(true) => return false,
+            Ok(false) => is_refused = true,
+            Err(_) => {}
+        }
+    }
+    is_refused
 }
 
 /// Lets only requests of users pass, if users have to sign in.
@@ -146,7 +228,7 @@ pub(super) async fn check(
         };
     }
     let key = cookie(request.headers(), COOKIE).unwrap_or_default();
-    let mut viewer = app.sessions.find(|known, _| known == key);
+    let mut viewer = app.sessions.viewer(&app, |known, _| known == key).await;
     let query = request.uri().query().unwrap_or_default();
     let is_json = request
         .extensions()
@@ -157,7 +239,9 @@ pub(super) async fn check(
         && is_json
         && let Some(credentials) = basic(request.headers())
     {
-        viewer = Some(match app.sessions.of(&credentials) {
+        let is_same = |_: &str, session: &ConsoleSession| session.credentials == credentials;
+        let known = app.sessions.viewer(&app, is_same).await;
+        viewer = Some(match known {
             Some(viewer) => viewer,
             None => match authenticate(&app, credentials).await {
                 Ok((_, viewer)) => viewer,
@@ -219,10 +303,7 @@ async fn authenticate(
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
     let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     if responses.contains(&SignInOutcome::Known) {
-        let begun = app.sessions.begin(app, credentials);
-        return begun.map_err(|error| {
-            ConsolePageError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
-        });
+        return app.sessions.begin(app, credentials);
     }
     if responses.contains(&SignInOutcome::Refused) {
         tokio::time::sleep(FAILED_LOGIN_DELAY).await;
@@ -258,7 +339,7 @@ pub(super) async fn log_in(
     request: Request,
 ) -> Response {
     let headers = request.headers().clone();
-    let form = match mutation::read(request, &headers, &app).await {
+    let form = match mutation::read(request, &headers, &[&app.token]).await {
         Ok(form) => form,
         Err(problem) => return problem.show(&visit),
     };
@@ -286,10 +367,13 @@ pub(super) async fn log_out(
     request: Request,
 ) -> Response {
     let headers = request.headers().clone();
-    if let Err(problem) = mutation::read(request, &headers, &app).await {
-        return problem.show(&visit);
-    }
-    if let Some(key) = cookie(&headers, COOKIE) {
+    let key = cookie(&headers, COOKIE).unwrap_or_default();
+    if let Some(session) = app.sessions.find(|known, _| known == key) {
+        // Ending a session needs no more proof than beginning one.
+        let tokens = [session.viewer.form_token.as_str(), &app.token];
+        if let Err(problem) = mutation::read(request, &headers, &tokens).await {
+            return problem.show(&visit);
+        }
         app.sessions.all.lock().remove(&key);
     }
     let mut response = visit.redirect("/sign-in");
@@ -309,5 +393,37 @@ fn set_session_cookie(response: &mut Response, key: &str, prefix: &str, headers:
     );
     if let Ok(value) = HeaderValue::from_str(&text) {
         response.headers_mut().append(SET_COOKIE, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_with_many_sessions_ends_only_their_own() {
+        let start = Instant::now();
+        let names: Vec<String> = (0..MAX_SESSIONS).map(|n| n.to_string()).collect();
+        // Earlier sessions were used earlier. The first one is that of a quiet user.
+        let sessions = |count: usize, busy: usize| -> Vec<(&str, &str, Instant)> {
+            let user = |n: usize| {
+                if (1..=busy).contains(&n) {
+                    "busy"
+                } else {
+                    &*names[n]
+                }
+            };
+            let used = |n: usize| start + Duration::from_secs(n as u64);
+            (0..count).map(|n| (&*names[n], user(n), used(n))).collect()
+        };
+        let below = sessions(100, MAX_SESSIONS_PER_USER - 1);
+        assert_eq!(session_to_end(&below, "busy"), None);
+        let at_limit = sessions(100, MAX_SESSIONS_PER_USER);
+        assert_eq!(session_to_end(&at_limit, "busy"), Some("1"));
+        assert_eq!(session_to_end(&at_limit, "other"), None);
+        assert_eq!(
+            session_to_end(&sessions(MAX_SESSIONS, 2), "other"),
+            Some("1")
+        );
     }
 }
