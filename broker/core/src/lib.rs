@@ -15,6 +15,7 @@ pub mod metadata;
 pub mod node;
 pub mod pop;
 pub mod replication;
+pub mod retry_topics;
 pub mod state;
 pub mod state_log;
 pub mod transaction;

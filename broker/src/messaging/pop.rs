@@ -295,7 +295,11 @@ fn sources(
     };
     found.push((PopTopicKind::Topic, Arc::clone(topic)));
     for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
-        if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name())) {
+        if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name()))
+            && broker
+                .metadata
+                .owns_pop_retry_topic(topic.name(), &job.group)
+        {
             found.push((source, Arc::clone(topic)));
         }
     }

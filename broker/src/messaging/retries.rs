@@ -12,7 +12,6 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopTopicKind};
-use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{
@@ -68,28 +67,39 @@ pub(super) fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) 
     properties
 }
 
-/// The retry topics that hold only what this group has popped from this topic. `%RETRY%a_b_c` may
-/// belong to any of the groups `a`, `a_b` and `a_b_c`; it is left out if another one may use it.
+/// The retry topics that hold only what this group has popped from this topic.
 pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -> Vec<String> {
-    let BrokerMetadata {
-        topics,
-        groups,
-        offsets,
-        ..
-    } = &broker.metadata;
-    let is_shared = |retry_topic: &str| {
-        let rest = &retry_topic[RETRY_GROUP_TOPIC_PREFIX.len()..];
-        groups.find(rest).is_some()
-            || rest.match_indices('_').any(|(at, _)| {
-                let (group, popped) = (&rest[..at], &rest[at + 1..]);
-                popped != topic && offsets.offsets(group, popped).is_some()
-            })
+    let metadata = &broker.metadata;
+    let is_shared = |name: &str| {
+        let pulling = &name[RETRY_GROUP_TOPIC_PREFIX.len()..];
+        metadata.groups.find(pulling).is_some() || metadata.is_retry_topic_of_other(name, group)
     };
     [PopTopicKind::Retry, PopTopicKind::RetryV2]
         .iter()
         .map(|source| source.topic(group, topic).into_owned())
-        .filter(|name| topics.get(name).is_some() && !is_shared(name))
+        .filter(|name| metadata.topics.get(name).is_some() && !is_shared(name))
         .collect()
+}
+
+/// The topic for a new retry of what a group has popped from `topic`. It is created if it is
+/// missing, which blocks, and belongs to the group from now on.
+pub(super) fn claim_pop_retry_topic(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+) -> Result<Arc<Topic>, PutError> {
+    let kind = if broker.node.config().enable_retry_topic_v2 {
+        PopTopicKind::RetryV2
+    } else {
+        broker.metadata.pop_retry_kind(group, topic)
+    };
+    let name = kind.topic(group, topic);
+    let retry_topic = own_topic(broker, &name)?;
+    let offsets = &broker.metadata.offsets;
+    if offsets.query(group, &name, 0).is_none() {
+        offsets.advance(group, &name, 0, broker.store.min_offset(&name, 0));
+    }
+    Ok(retry_topic)
 }
 
 /// Moves retries of groups that have changed between pulls and pops. `since` is when this broker
@@ -137,7 +147,8 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
 /// Moves what a group has left in its retry topic for pops to the one that it pulls from.
 fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: PopTopicKind) {
     let stored = source.topic(group, topic);
-    let Some(from) = broker.metadata.topics.get(&stored) else {
+    let from = broker.metadata.topics.get(&stored);
+    let Some(from) = from.filter(|_| broker.metadata.owns_pop_retry_topic(&stored, group)) else {
         return;
     };
     let id = PopQueueId { source, id: 0 };
@@ -148,7 +159,7 @@ fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: 
     };
     let target = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let moved = move_all(broker, group, &from, 0, next(), |_| {
-        Some((target.clone(), topic.to_owned()))
+        Ok((own_topic(broker, &target)?, topic.to_owned()))
     });
     if let Some(next) = moved
         && let Some(consumption) = broker.leases.find(group, topic)
@@ -164,7 +175,9 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicPopLeases) 
     let group = &*consumption.group;
     let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);
-    if members.is_some_and(|members| members.subscription(&stored).is_some()) {
+    if members.is_some_and(|members| members.subscription(&stored).is_some())
+        || broker.metadata.is_retry_topic_of_other(&stored, group)
+    {
         return;
     }
     let Some(from) = broker.metadata.topics.get(&stored) else {
@@ -176,8 +189,10 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicPopLeases) 
             let topic = topic
                 .and_then(|topic| std::str::from_utf8(topic).ok())
                 .unwrap_or(&consumption.topic);
-            let target = PopTopicKind::Retry.topic(group, topic).into_owned();
-            Some((target, topic.to_owned()))
+            Ok((
+                claim_pop_retry_topic(broker, group, topic)?,
+                topic.to_owned(),
+            ))
         });
     }
 }
@@ -191,7 +206,7 @@ fn move_all(
     from: &Topic,
     queue_id: i32,
     next: Option<i64>,
-    target: impl Fn(&MessageRecordView<'_>) -> Option<(String, String)>,
+    target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Option<i64> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
     let name = from.name();
@@ -229,7 +244,7 @@ fn move_all(
 fn copy(
     broker: &Arc<BrokerState>,
     records: &[Bytes],
-    target: impl Fn(&MessageRecordView<'_>) -> Option<(String, String)>,
+    target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
     let era = broker.acks.epoch();
     let mut end = 0;
@@ -237,10 +252,7 @@ fn copy(
         let Ok(record) = MessageRecordView::parse(bytes) else {
             continue;
         };
-        let Some((target, original)) = target(&record) else {
-            continue;
-        };
-        let topic = own_topic(broker, &target)?;
+        let (topic, original) = target(&record)?;
         let properties = with_original_topic(&record, original.as_bytes());
         let properties = String::from_utf8_lossy(&properties);
         let message = copy_of(&record, &topic, &properties);

@@ -11,9 +11,7 @@ use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{
-    GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader, PopQueueId, PopTopicKind,
-};
+use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader, PopQueueId};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
@@ -612,13 +610,13 @@ pub(super) fn redelivery_topic(
 ) -> Result<(Arc<Topic>, Vec<u8>), PutError> {
     let group = &settings.group_name;
     let is_dead = record.reconsume_times >= settings.retry_max_times;
-    let name = match (is_dead, broker.node.config().enable_retry_topic_v2) {
-        (true, _) => format!("{DLQ_GROUP_TOPIC_PREFIX}{group}").into(),
-        (false, true) => PopTopicKind::RetryV2.topic(group, topic),
-        (false, false) => PopTopicKind::Retry.topic(group, topic),
+    let target = if is_dead {
+        own_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))?
+    } else {
+        retries::claim_pop_retry_topic(broker, group, topic)?
     };
     let properties = returned_properties(record, topic, pop_time, is_dead);
-    Ok((own_topic(broker, &name)?, properties))
+    Ok((target, properties))
 }
 
 fn returned_properties(

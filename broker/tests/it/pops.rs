@@ -826,7 +826,6 @@ async fn a_waiting_pop_reads_the_topic_that_was_created_again() {
 async fn retry_topics_are_deleted_with_their_topic_unless_another_group_has_the_same_one() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
-    rig.admin.create_group("H_T").await;
     produce_all(&rig, &["old"]).await;
     for group in ["G", "H"] {
         pop(&rig.admin, group, "32", LONG).await;
@@ -834,6 +833,7 @@ async fn retry_topics_are_deleted_with_their_topic_unless_another_group_has_the_
     clock.set_forward(MINUTE);
     let retries = || ["%RETRY%G_T", "%RETRY%H_T"].map(|t| rig.broker.state.store.max_offset(t, 0));
     eventually("the retries", async || retries() == [1, 1]).await;
+    rig.admin.create_group("H_T").await;
     create_again(&rig).await;
     assert_eq!(retries(), [0, 1]);
     produce_all(&rig, &["new"]).await;
@@ -911,5 +911,42 @@ async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
     );
     assert!(!saved.unwrap().contains("T@G"));
     assert_eq!(state.store.max_offset("%RETRY%G_T", 0), 0);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retries() {
+    let clock = Arc::new(AdjustableClock::default());
+    let mut rig = rig(&clock).await;
+    // The second and third pair come when the name is taken.
+    let pairs = [("G_a", "T"), ("G", "a_T"), ("G_a", "T")];
+    for (number, (group, topic)) in pairs.into_iter().enumerate() {
+        rig.admin.create_topic(topic, 2).await;
+        rig.admin.produce(topic, 0, &number.to_string(), "").await;
+        let popped = rig.admin.send(pop_request(group, topic, "1", LONG)).await;
+        let popped = messages(group, &popped);
+        if number == 2 && popped[0].times > 0 {
+            // The first retry came before the new message.
+            rig.admin.send(pop_request(group, topic, "1", LONG)).await;
+        }
+        clock.set_forward(MINUTE);
+        let stored = ["%RETRY%G_a_T", "%RETRY%G+a_T", "%RETRY%G_a+T"][number];
+        let store = &rig.broker.state.store;
+        eventually(stored, async || store.max_offset(stored, 0) > 0).await;
+    }
+    let directory = rig.stop().await;
+    rig = TestBroker::builder()
+        .directory(directory)
+        .clock(clock)
+        .start()
+        .await;
+    for (group, topic, expected) in [("G", "a_T", &["1"][..]), ("G_a", "T", &["0", "2"])] {
+        let mut again = Vec::new();
+        while again.len() < expected.len() {
+            let response = rig.admin.send(pop_request(group, topic, "32", LONG)).await;
+            again.extend(messages(group, &response));
+        }
+        assert_eq!(bodies(&again), expected);
+    }
     rig.stop().await;
 }
