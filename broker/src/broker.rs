@@ -366,18 +366,24 @@ impl Broker {
 
     fn serve(&self, listener: TcpListener, fast: bool) {
         let raw = &self.state.node.settings.raw;
+        let (memory, authorizer) = (&self.state.node.memory, Authorizer::of(&self.state));
+        let defaults = ServerConfig::default();
         let config = ServerConfig {
             max_connections: usize::try_from(raw.max_connections).unwrap_or(1),
             idle: Duration::from_secs(
                 u64::try_from(raw.server_channel_max_idle_time_seconds).unwrap_or(120),
             ),
             outbox_limit: OUTBOX_LIMIT,
+            // What the budget has granted never closes a connection.
+            outbox_hard_limit: defaults.outbox_hard_limit.max(2 * memory.responses.limit()),
+            memory: memory.clone(),
+            authenticates: authorizer.is_some(),
             tls: Some(Arc::clone(&self.state.node.tls)),
-            ..ServerConfig::default()
+            ..defaults
         };
         let service = Arc::new(RequestDispatcher {
             context: Arc::clone(&self.context),
-            authorizer: Authorizer::of(&self.state),
+            authorizer,
             vip_channel: fast,
             in_process: false,
         });
@@ -475,6 +481,9 @@ impl Broker {
                     let confirm = broker.store.watermarks().confirm;
                     let replicated = broker.replicas.replicated_position();
                     broker.acks.release_held(confirm, replicated, before);
+                }
+                if broker.node.memory.has_calmed_down() {
+                    tokio::task::spawn_blocking(memory::allocator::trim);
                 }
                 if now - clients_expired >= EXPIRE_CLIENTS_INTERVAL {
                     clients_expired = now;

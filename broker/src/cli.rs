@@ -221,6 +221,7 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     } else {
         workers
     };
+    memory::allocator::configure();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = group_commit::install(&mut runtime)
         .worker_threads(workers)

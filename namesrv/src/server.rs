@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::namesrv::NamesrvConfig;
+use memory::MemoryBudget;
 use remoting::http::{self, HealthCheck};
 use remoting::listen;
 use remoting::server::{ServerConfig, serve};
@@ -80,11 +81,14 @@ impl NameServer {
         }
         let tls = TlsContext::for_server(settings)?;
         let (http_port, http_port_by_default) = (config.http_port, config.http_port_by_default);
+        let defaults = ServerConfig::default();
         let server = ServerConfig {
+            memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
+            authenticates: tls.checks_peers(),
             max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
             idle: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
             tls: Some(Arc::clone(&tls)),
-            ..ServerConfig::default()
+            ..defaults
         };
         let kv = KvConfigManager::load(&config.kv_config_path)?;
         let listen_error = |source| NamesrvStartError::Listen {

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
 use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
@@ -82,7 +82,7 @@ pub enum SendAckPayload {
     /// Nothing: a transaction ended, or messages were acknowledged.
     Done,
     /// The complete frame, for a request that is no send.
-    Frame(Box<BytesMut>),
+    Frame(Box<Bytes>),
     /// Nothing is sent. A waiting task gets the code and the remark.
     Told(Arc<SendAckNotifier>),
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
+use memory::SharedBuffers;
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
@@ -45,9 +46,8 @@ const COLD_READERS: usize = 4;
 const BLOCKING_WORKERS: usize = 8;
 /// Limit of tasks that wait for such a thread; further ones are refused as overload.
 const MAX_BLOCKING_WAITING: usize = 10_000;
-/// Limit of the bytes of administrative requests that are waiting or being served; further ones are
-/// refused as overload.
-const MAX_REQUEST_BYTES_IN_FLIGHT: usize = 64 * 1024 * 1024;
+/// Limit of pulls that wait for memory; further ones are refused as overload.
+const MAX_PULLS_WAITING_FOR_MEMORY: usize = 20_000;
 /// If a message of the broker itself is not written within this time, storing it has failed.
 const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reports of slaves wake no blocked thread, so it looks at them in this interval.
@@ -150,8 +150,11 @@ pub struct RequestPools {
     pub cold_reads: BlockingPool,
     /// Administrative requests that read or write files, or wait for the log.
     pub blocking: BlockingPool,
-    /// Limits the bytes of the requests that are served there.
-    pub in_flight: Arc<Semaphore>,
+    /// One permit for each pull that waits for memory.
+    pub waiting_pulls: Arc<Semaphore>,
+    /// The records of large responses that are being sent, by the address of their queue and the
+    /// offset behind them.
+    pub shared_records: SharedBuffers<(usize, i64)>,
 }
 
 impl RequestPools {
@@ -160,7 +163,8 @@ impl RequestPools {
         Self {
             cold_reads: BlockingPool::new(COLD_READERS),
             blocking: BlockingPool::new(BLOCKING_WORKERS),
-            in_flight: Arc::new(Semaphore::new(MAX_REQUEST_BYTES_IN_FLIGHT)),
+            waiting_pulls: Arc::new(Semaphore::new(MAX_PULLS_WAITING_FOR_MEMORY)),
+            shared_records: SharedBuffers::default(),
         }
     }
 }

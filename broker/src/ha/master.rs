@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
-use remoting::listen::canonical;
+use remoting::listen::{ConnectionTaskSet, canonical};
 use remoting::tls::MaybeTlsStream;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,7 +24,7 @@ use super::protocol::{HEADER_BYTES, HaStreamStart, SlaveOffsetReportReader, enco
 use super::replicas::{InSyncPolicy, SlaveReplica};
 use super::{HaContext, TICK};
 
-/// Limit of slaves; further connections are closed at once.
+/// Limit of connections; a further one replaces the oldest that is not a slave yet, or is closed.
 const MAX_SLAVES: usize = 64;
 /// Limit of bytes that are written to the socket at once, read from memory and from disk.
 const WRITE_FROM_MEMORY: usize = 256 << 10;
@@ -70,15 +70,19 @@ fn catch_up_rate(config: &BrokerConfig, behind: u64, growth: u64) -> u64 {
 
 /// Accepts slaves until the broker stops.
 pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
-    let mut slaves = tokio::task::JoinSet::new();
+    let mut slaves = ConnectionTaskSet::new(MAX_SLAVES);
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) if slaves.len() < MAX_SLAVES => {
+                Ok((stream, peer)) => {
                     let (node, peer) = (node.clone(), canonical(peer));
-                    slaves.spawn(async move { serve(&node, stream, peer).await });
+                    // All tasks run on this thread, so none becomes a slave while it is replaced.
+                    let broker = Arc::clone(&node.broker);
+                    let is_slave = move || broker.replicas.list().iter().any(|slave| slave.peer == peer);
+                    if !slaves.spawn(is_slave, async move { serve(&node, stream, peer).await }) {
+                        tracing::warn!(%peer, "too many slaves");
+                    }
                 }
-                Ok((_, peer)) => tracing::warn!(%peer, "too many slaves"),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a slave");
                     tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -86,6 +86,7 @@ pub(super) fn text(context: &BrokerServices) -> String {
         "bytes of sends that wait for the log",
         broker.acks.bytes_in_flight(),
     );
+    page.memory("rocketmq_broker", &broker.node.memory);
     let transactions = &broker.node.metrics;
     for (name, help, count) in [
         (

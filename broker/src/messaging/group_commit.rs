@@ -204,5 +204,9 @@ impl GroupCommitBatch {
             }
         }
         round.end();
+        // Responses to pops have passed through it, and it belongs to no budget.
+        if self.out.capacity() > memory::LARGE_BYTES {
+            self.out = BytesMut::new();
+        }
     }
 }

@@ -18,6 +18,7 @@ use broker_core::pop::queue::{
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId, PopTopicKind};
 use bytes::BytesMut;
+use memory::{MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
@@ -71,6 +72,8 @@ pub(crate) struct PopResult {
     pub(crate) parts: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
+    /// Their part of the memory budget, unless they are small. It must go with the response.
+    pub(crate) memory: Option<MemoryReservation>,
     /// End of the leases in the log. The response waits until the log is written up to here.
     pub(crate) end: u64,
     /// The value of `PendingSendAckTable::epoch` before the leases were appended.
@@ -98,6 +101,8 @@ pub(crate) enum PopAttemptOutcome {
     More,
     /// This queue must be read from disk.
     Disk(PopQueueId),
+    /// The next messages have this many bytes, for which the memory budget has no room now.
+    Memory(usize),
     Refused(RequestError),
 }
 
@@ -121,20 +126,30 @@ pub(crate) async fn pop(
     let mut is_last = false;
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+    let mut granted = None;
     loop {
         let known = tokio::time::timeout_at(search_until.into(), broker.leases.wait_loaded()).await;
         if known.is_err() || !is_there() {
             return Err(EmptyPopReason::Nothing);
         }
-        let found = match attempt(broker, job) {
-            PopAttemptOutcome::Disk(queue) => on_disk(broker, job, queue).await,
-            found => found,
+        let found = {
+            let mut memory = granted.take();
+            match attempt_in_memory(broker, job, &mut memory) {
+                PopAttemptOutcome::Disk(queue) => on_disk(broker, job, queue, memory).await,
+                found => found,
+            }
         };
         match found {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
             PopAttemptOutcome::Nothing if is_last => return Err(EmptyPopReason::Nothing),
             PopAttemptOutcome::Nothing => {}
+            PopAttemptOutcome::Memory(bytes) => {
+                let room = broker.node.memory.responses.reserve(bytes);
+                let room = tokio::time::timeout_at(search_until.into(), room).await;
+                granted = Some(room.map_err(|_| EmptyPopReason::Nothing)?);
+                continue;
+            }
             PopAttemptOutcome::More | PopAttemptOutcome::Disk(_)
                 if Instant::now() >= search_until =>
             {
@@ -171,11 +186,12 @@ async fn on_disk(
     broker: &Arc<BrokerState>,
     job: &Arc<ValidatedPopRequest>,
     queue: PopQueueId,
+    mut memory: Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let (found, result) = oneshot::channel();
     let (state, popping) = (Arc::clone(broker), Arc::clone(job));
     let taken = broker.pools.cold_reads.run(move || {
-        let attempt = attempt_with_disk(&state, &popping, queue);
+        let attempt = attempt_with_disk(&state, &popping, queue, &mut memory);
         if let Err(PopAttemptOutcome::Popped(popped)) = found.send(attempt) {
             release_undelivered(&state, &popping, &popped);
         }
@@ -214,6 +230,15 @@ pub(crate) fn release_undelivered(
 
 /// Looks for messages in memory and hands them out.
 pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> PopAttemptOutcome {
+    attempt_in_memory(broker, job, &mut None)
+}
+
+/// `memory`: what was granted for the messages so far. A result with messages takes it along.
+fn attempt_in_memory(
+    broker: &Arc<BrokerState>,
+    job: &ValidatedPopRequest,
+    memory: &mut Option<MemoryReservation>,
+) -> PopAttemptOutcome {
     if !broker.leases.is_loaded() || broker.leases.is_full() {
         return PopAttemptOutcome::Nothing;
     }
@@ -230,7 +255,7 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> P
         return PopAttemptOutcome::Disk(PopQueueId { source, id });
     };
     book.asked = Some(broker.node.clock.monotonic());
-    let mut hand = PopCollector::new(broker, job);
+    let mut hand = PopCollector::new(broker, job, memory);
     // Each decision has its own bits, so that none follows from another.
     let random = broker.leases.next_random();
     let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
@@ -337,6 +362,7 @@ fn attempt_with_disk(
     broker: &Arc<BrokerState>,
     job: &ValidatedPopRequest,
     queue_id: PopQueueId,
+    memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
     let log = &broker.state_log;
     let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none() || log.has_unlogged_metadata();
@@ -357,7 +383,7 @@ fn attempt_with_disk(
     let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
     let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
     let consumption = broker.leases.open(&job.group, job.topic.name());
-    let mut hand = PopCollector::new(broker, job);
+    let mut hand = PopCollector::new(broker, job, memory);
     let max_retries = broker
         .metadata
         .groups
@@ -426,6 +452,9 @@ fn attempt_with_disk(
         result = Some(broker.store.get_message_cold(&request, &mut records));
         hand.records = records;
     }
+    if !hand.reserve_memory() {
+        return PopAttemptOutcome::Memory(hand.records.len());
+    }
     let Some(mut book) = consumption.lock() else {
         return PopAttemptOutcome::Nothing;
     };
@@ -491,6 +520,10 @@ struct PopCollector<'a> {
     job: &'a ValidatedPopRequest,
     pop_time: i64,
     records: BytesMut,
+    max_bytes: usize,
+    memory: &'a mut Option<MemoryReservation>,
+    /// The bytes for which the budget had no room.
+    denied: Option<usize>,
     parts: SmallVec<[PoppedQueueBatch; 4]>,
     changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
     writer: PopLeaseRecordWriter,
@@ -501,12 +534,24 @@ struct PopCollector<'a> {
 }
 
 impl<'a> PopCollector<'a> {
-    fn new(broker: &'a BrokerState, job: &'a ValidatedPopRequest) -> Self {
+    fn new(
+        broker: &'a BrokerState,
+        job: &'a ValidatedPopRequest,
+        memory: &'a mut Option<MemoryReservation>,
+    ) -> Self {
+        let is_under_pressure = broker.node.memory.responses.is_under_pressure();
         Self {
             broker,
             job,
             pop_time: broker.node.clock.now_ms(),
             records: BytesMut::new(),
+            max_bytes: if is_under_pressure {
+                SMALL_BYTES
+            } else {
+                MAX_BYTES
+            },
+            memory,
+            denied: None,
             parts: SmallVec::new(),
             changes: SmallVec::new(),
             writer: PopLeaseRecordWriter::default(),
@@ -517,7 +562,19 @@ impl<'a> PopCollector<'a> {
     }
 
     fn is_full(&self) -> bool {
-        self.count >= self.job.max_count.min(MAX_BATCH) || self.records.len() >= MAX_BYTES
+        self.count >= self.job.max_count.min(MAX_BATCH)
+            || self.records.len() >= self.max_bytes
+            || self.denied.is_some()
+    }
+
+    /// Counts the records in the memory budget. Returns false if it has no room for them.
+    fn reserve_memory(&mut self) -> bool {
+        let (bytes, pool) = (self.records.len(), &self.broker.node.memory.responses);
+        bytes <= SMALL_BYTES
+            || self
+                .memory
+                .get_or_insert_with(|| pool.charge(0))
+                .try_grow_to(bytes)
     }
 
     fn until(&self) -> i64 {
@@ -538,7 +595,7 @@ impl<'a> PopCollector<'a> {
             queue_id: id.id,
             offset,
             max_count: u32::try_from(rest).unwrap_or(0),
-            max_bytes: MAX_BYTES.saturating_sub(self.records.len()),
+            max_bytes: self.max_bytes.saturating_sub(self.records.len()),
             // As in upstream, retries are filtered by tags but not by SQL92.
             filter: match &self.job.filter {
                 SubscriptionFilter::Sql(_) if id.source != PopTopicKind::Topic => {
@@ -617,7 +674,7 @@ impl<'a> PopCollector<'a> {
         let mut records = std::mem::take(&mut self.records);
         let outcome = {
             let mut request = self.request(topic.name(), id, from);
-            request.max_bytes = MAX_BYTES.saturating_sub(start);
+            request.max_bytes = self.max_bytes.saturating_sub(start);
             self.broker.store.get_message(&request, &mut records)
         };
         self.records = records;
@@ -625,6 +682,11 @@ impl<'a> PopCollector<'a> {
             GetMessageOutcome::Cold => {
                 self.records.truncate(start);
                 false
+            }
+            GetMessageOutcome::Done(_) if !self.reserve_memory() => {
+                (self.denied, self.has_more) = (Some(self.records.len()), true);
+                self.records.truncate(start);
+                true
             }
             GetMessageOutcome::Done(result) => {
                 self.take(book, id, queue, &result, start);
@@ -758,7 +820,9 @@ impl<'a> PopCollector<'a> {
             }
         }
         if self.parts.is_empty() {
-            return if self.has_more {
+            return if let Some(bytes) = self.denied {
+                PopAttemptOutcome::Memory(bytes)
+            } else if self.has_more {
                 PopAttemptOutcome::More
             } else {
                 PopAttemptOutcome::Nothing
@@ -788,6 +852,7 @@ impl<'a> PopCollector<'a> {
             rest: self.rest,
             parts: self.parts,
             records: self.records,
+            memory: self.memory.take(),
             end,
             era,
         }))
@@ -884,7 +949,8 @@ pub(crate) async fn wait_for_message(
 /// Blocks.
 pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
     let known = broker.leases.find(&job.group, job.topic.name());
-    let mut hand = PopCollector::new(broker, job);
+    let memory = &mut None;
+    let mut hand = PopCollector::new(broker, job, memory);
     let name = job.topic.name();
     let queues = match job.queue_id {
         Some(id) => id..id + 1,

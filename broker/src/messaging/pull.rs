@@ -2,6 +2,10 @@
 //!
 //! Messages in memory are read on the connection's task. Reads from disk run on a limited number of
 //! blocking threads.
+//!
+//! A response is read first and admitted then, because only then its size is known. A large one for
+//! which the connection or the memory budget has no room is dropped, and read again when there is.
+//! Consumers that get the same large records share one copy of them.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -12,19 +16,31 @@ use broker_core::cold_reads::ColdReadLimits;
 use broker_core::longpolling::{SuspendedPull, ValidatedPullRequest};
 use broker_core::metadata::subscription::is_system_group;
 use broker_core::node::role::ReplicaRole;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
+use memory::{LARGE_BYTES, MemoryReservation, SMALL_BYTES};
 use protocol::constants::MASTER_ID;
 use protocol::pull::{PullResponse, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use store::{GetMessageOutcome, GetMessageResult, GetMessageStatus};
+use remoting::connection::ResponseTurn;
+use store::{GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus};
 
 /// How long the pull of a group waits that has read too much from the old part of the log.
 const COLD_PAUSE: Duration = Duration::from_secs(1);
 
+/// How long a pull waits for memory. Stock push consumers give up after 30 s.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
+
+/// What a pull has got by waiting for room.
+struct ResponseRoom {
+    turn: ResponseTurn,
+    memory: MemoryReservation,
+}
+
 /// Result of one attempt to answer a pull.
 enum PullAttemptOutcome {
+    /// The response is in the output, or is sent in another way.
     Answered,
     Wait(ValidatedPullRequest),
     Cold(ValidatedPullRequest),
@@ -87,6 +103,15 @@ impl<'o> PullResponseDraft<'o> {
         self.out.truncate(self.start);
     }
 
+    /// Takes the records out of the output, without a copy.
+    fn into_records(self, mut memory: MemoryReservation) -> Bytes {
+        let mut all = Vec::from(std::mem::take(self.out));
+        self.out.extend_from_slice(&all[..self.start]);
+        all.shrink_to_fit();
+        memory.resize(all.len());
+        memory.attach(all).slice(self.records..)
+    }
+
     fn finish(self, response: &PullResponse<'_>) {
         let len = self.records_len();
         HEADER.with_borrow_mut(|PullResponseHeaderBuffer { bytes, rest }| {
@@ -118,7 +143,7 @@ pub(crate) fn serve(
     job: ValidatedPullRequest,
     out: &mut BytesMut,
 ) {
-    match run(broker, job, out, true) {
+    match run(broker, connection, job, out, true) {
         PullAttemptOutcome::Answered => {}
         PullAttemptOutcome::Cold(job) => read_cold(broker, connection, job),
         PullAttemptOutcome::Wait(job) => {
@@ -126,7 +151,7 @@ pub(crate) fn serve(
             if let Some(job) = broker.held.hold(connection, job, Instant::now() + wait) {
                 // The pull was not kept, because a message arrived meanwhile or the connection is
                 // closed. Try once more, without waiting.
-                if let PullAttemptOutcome::Cold(job) = run(broker, job, out, false) {
+                if let PullAttemptOutcome::Cold(job) = run(broker, connection, job, out, false) {
                     read_cold(broker, connection, job);
                 }
             }
@@ -156,7 +181,7 @@ pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
     let mut out = BytesMut::new();
     for held in woken {
         out.clear();
-        match run(broker, held.job, &mut out, false) {
+        match run(broker, &held.connection, held.job, &mut out, false) {
             PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
                 held.connection.send_encoded(&out);
             }
@@ -213,12 +238,50 @@ fn throttle(
     runtime.spawn(async move {
         tokio::time::sleep(COLD_PAUSE).await;
         drop(permit);
-        read_from_disk(&broker, &connection, job, true);
+        read_from_disk(&broker, &connection, job, true, None);
     });
 }
 
 fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: ValidatedPullRequest) {
-    read_from_disk(broker, connection, job, false);
+    read_from_disk(broker, connection, job, false, None);
+}
+
+/// Reads the messages of a pull again when there is room for this many bytes.
+fn wait_for_room(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    mut job: ValidatedPullRequest,
+    bytes: usize,
+) {
+    let permit = Arc::clone(&broker.pools.waiting_pulls).try_acquire_owned();
+    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    let runtime = broker.pools.blocking.runtime().clone();
+    runtime.spawn(async move {
+        let room = async {
+            let _permit = permit.ok()?;
+            let turn = connection.response_turn().await?;
+            let memory = broker.node.memory.responses.reserve(bytes).await;
+            Some(ResponseRoom { turn, memory })
+        };
+        if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, room).await {
+            job.max_bytes = job.max_bytes.min(bytes);
+            read_from_disk(&broker, &connection, job, true, Some(room));
+        } else {
+            let remark = "[OVERLOAD]no memory for the response";
+            let busy = RemotingCommand::error(response_code::SYSTEM_BUSY, remark);
+            connection.send(&busy.reply_to(&job.reply_key()));
+        }
+    });
+}
+
+/// The request to the store. Under pressure it asks only for a batch that needs no reservation, or
+/// for one message.
+fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> GetMessageRequest<'j> {
+    let mut request = job.request();
+    if broker.node.memory.responses.is_under_pressure() {
+        request.max_bytes = request.max_bytes.min(SMALL_BYTES);
+    }
+    request
 }
 
 /// `has_waited`: the group was slowed down, and this pull is answered now in any case.
@@ -227,6 +290,7 @@ fn read_from_disk(
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     has_waited: bool,
+    room: Option<ResponseRoom>,
 ) {
     let busy = RemotingCommand::error(
         response_code::SYSTEM_BUSY,
@@ -244,11 +308,13 @@ fn read_from_disk(
         let mut out = BytesMut::new();
         let draft = PullResponseDraft::begin(&mut out, &job);
         let begun = Instant::now();
-        let mut result = reader.store.get_message_cold(&job.request(), draft.out);
+        let request = store_request(&reader, &job);
+let mut result = reader.store.get_message_cold(&request, draft.out);
         let took = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         reader.node.stats.get_time(took);
         if result.suggest_pulling_from_slave
             && result.count > 0
+            && room.is_none()
             && reader.node.config().cold_data_flow_control_enable
         {
             let clock = &reader.node.clock;
@@ -268,7 +334,7 @@ fn read_from_disk(
             );
             result.next_begin_offset = next;
         }
-        answer(&reader, &job, &result, draft);
+        answer(&reader, &waiting, job, &result, draft, room);
         waiting.send_encoded(&out);
     });
     if !taken {
@@ -278,6 +344,7 @@ fn read_from_disk(
 
 fn run(
     broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     out: &mut BytesMut,
     may_wait: bool,
@@ -297,7 +364,10 @@ fn run(
         return PullAttemptOutcome::Answered;
     }
     let draft = PullResponseDraft::begin(out, &job);
-    let result = match broker.store.get_message(&job.request(), draft.out) {
+    let result = match broker
+        .store
+        .get_message(&store_request(broker, &job), draft.out)
+    {
         GetMessageOutcome::Cold => {
             draft.discard();
             return PullAttemptOutcome::Cold(job);
@@ -316,7 +386,7 @@ fn run(
         draft.discard();
         return PullAttemptOutcome::Wait(job);
     }
-    answer(broker, &job, &result, draft);
+    answer(broker, connection, job, &result, draft, None);
     PullAttemptOutcome::Answered
 }
 
@@ -447,12 +517,56 @@ fn on_a_slave(
     }
 }
 
+/// Finishes the response in its draft, or sends it past the output, or lets it wait for room.
 fn answer(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    job: ValidatedPullRequest,
+    result: &GetMessageResult,
+    draft: PullResponseDraft<'_>,
+    room: Option<ResponseRoom>,
+) {
+    let (bytes, pool) = (draft.records_len(), &broker.node.memory.responses);
+    let needs_no_room = if pool.is_under_pressure() {
+        bytes == 0 || bytes <= SMALL_BYTES && !connection.is_congested()
+    } else {
+        bytes <= LARGE_BYTES
+    };
+    if needs_no_room && room.is_none() {
+        return draft.finish(&count_response(broker, &job, result, bytes));
+    }
+    let (turn, granted) = room.map(|room| (room.turn, room.memory)).unzip();
+    let Some(_turn) = turn.or_else(|| connection.try_response_turn()) else {
+        draft.discard();
+        return wait_for_room(broker, connection, job, bytes);
+    };
+    let shared = &broker.pools.shared_records;
+    let key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
+    let records = if let Some(records) = shared.find(&key, &draft.out[draft.records..]) {
+        draft.discard();
+        records
+    } else if let Some(memory) = granted.or_else(|| pool.try_reserve(bytes)) {
+        shared.insert(key, draft.into_records(memory))
+    } else {
+        draft.discard();
+        return wait_for_room(broker, connection, job, bytes);
+    };
+    let mut head = BytesMut::new();
+    encode_pull_response(
+        &mut head,
+        &count_response(broker, &job, result, bytes),
+        bytes,
+    );
+    connection.send_with_body(&head, records);
+}
+
+/// The header of a response with `bytes` of records, which count as delivered from now on.
+fn count_response(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
     result: &GetMessageResult,
-    draft: PullResponseDraft<'_>,
-) {
+    bytes: usize,
+) -> PullResponse<'static> {
     let PullResponseFields {
         code,
         remark,
@@ -463,7 +577,7 @@ fn answer(
         broker.node.stats.get(
             &job.topic.group_stats(&broker.node.stats, &job.group),
             u64::from(result.count),
-            draft.records_len() as u64,
+            bytes as u64,
         );
         broker.metadata.offsets.commit_pull_offset(
             &job.group,
@@ -475,7 +589,7 @@ fn answer(
         broker.node.stats.get_missed();
     }
     let offsets = (next, result.min_offset, result.max_offset);
-    draft.finish(&response(job, code, remark, suggest, offsets));
+    response(job, code, remark, suggest, offsets)
 }
 
 fn response<'a>(

@@ -119,6 +119,11 @@ pub(super) struct RequiredPermission {
 }
 
 impl RequiredPermission {
+    /// Whether the request is one of administrators or of other brokers.
+    pub(super) fn may_use_reserve(&self) -> bool {
+        self.is_administrative() || self.between_brokers || self.cluster != AclActionSet::NONE
+    }
+
     /// Only super users may send it. `plain_acl.yml` does not know them: there everybody with an
     /// account may.
     pub(super) const SUPER_USER: Self = Self {

@@ -39,11 +39,11 @@ use broker_core::ack::PendingSendAck;
 use broker_core::metadata::committer::MetadataCommitEra;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use bytes::BytesMut;
+use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
 use protocol::command::ReplyTarget;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
-use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) use self::access::{Authorizer, refuse_unsigned, watch_accounts};
 use self::handler::{RequestError, RequestHandlerResult};
@@ -140,6 +140,7 @@ impl RemotingService for RequestDispatcher {
                 // Only producers read the additional fields.
                 return refused.write_send(&self.context.state, &request, out);
             }
+            connection.set_identified();
         }
         match request.header.code {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
@@ -192,7 +193,7 @@ impl RemotingService for RequestDispatcher {
 
 /// Least number of bytes that a request counts while it is being served, even if its frame is
 /// shorter.
-const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
+const MIN_REQUEST_WEIGHT: usize = 2 * 1024;
 
 fn dispatch(
     context: &Arc<BrokerServices>,
@@ -215,7 +216,8 @@ fn dispatch(
     });
     match route.serve {
         RequestCodeHandler::Inline(serve) => {
-            let reply = reply_to(request, serve(broker, &request.to_command()));
+            let response = serve(broker, &request.to_command());
+            let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
         RequestCodeHandler::Client(serve) => {
@@ -224,7 +226,7 @@ fn dispatch(
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
-            serve_blocking(broker, connection, request, out, move |r| {
+            serve_blocking(broker, connection, route, request, out, move |r| {
                 let response = serve(&state, r)?;
                 if let Some(before) = before {
                     state
@@ -238,12 +240,13 @@ fn dispatch(
         }
         RequestCodeHandler::Commanding(serve) => {
             let context = Arc::clone(context);
-            serve_blocking(broker, connection, request, out, move |r| {
+            serve_blocking(broker, connection, route, request, out, move |r| {
                 serve(&context, r)
             });
         }
         RequestCodeHandler::Relay(ask) => {
-            let Some(in_flight) = reserve_memory(broker, request) else {
+            let Some(in_flight) = reserve_memory(&broker.node.memory, route, request.frame_len)
+            else {
                 return busy().write(request, out);
             };
             let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
@@ -316,34 +319,59 @@ fn respond_after_metadata(
 fn serve_blocking(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
+    route: &'static RequestDispatchEntry,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
     serve: impl FnOnce(&RemotingCommand) -> RequestHandlerResult + Send + 'static,
 ) {
-    let Some(in_flight) = reserve_memory(broker, request) else {
+    let Some(in_flight) = reserve_memory(&broker.node.memory, route, request.frame_len) else {
         return busy().write(request, out);
     };
     let (asking, command) = (Arc::clone(connection), request.to_command());
+    let memory = broker.node.memory.clone();
     let taken = broker.pools.blocking.run(move || {
         let _in_flight = in_flight;
-        asking.send(&reply_to(&command, serve(&command)));
+        let response = within_budget(&memory, route, serve(&command));
+        asking.send(&reply_to(&command, response));
     });
     if !taken {
         busy().write(request, out);
     }
 }
 
-/// Reserves memory for a request that is not served on its connection's task. Returns `None` if the
-/// limit is reached.
+/// Reserves memory for a request that is not served on its connection's task. Returns `None` if
+/// there is no room. It may wait for long, so it takes only the spare half of a pool.
 fn reserve_memory(
-    broker: &BrokerState,
-    request: &RemotingRequestView<'_>,
-) -> Option<OwnedSemaphorePermit> {
-    let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
-    let weight = u32::try_from(weight).unwrap_or(u32::MAX);
-    Arc::clone(&broker.pools.in_flight)
-        .try_acquire_many_owned(weight)
-        .ok()
+    memory: &MemoryBudget,
+    route: &RequestDispatchEntry,
+    frame_len: usize,
+) -> Option<MemoryReservation> {
+    let weight = frame_len.max(MIN_REQUEST_WEIGHT);
+    memory.requests.try_reserve_spare(weight).or_else(|| {
+        if route.may_use_reserve() {
+            memory.reserve.try_reserve(weight)
+        } else {
+            memory.reserve.try_reserve_spare(weight)
+        }
+    })
+}
+
+/// Replaces a large response for which there is no room. Only requests that change nothing have
+/// such responses, so the client can ask again.
+fn within_budget(
+    memory: &MemoryBudget,
+    route: &RequestDispatchEntry,
+    response: RequestHandlerResult,
+) -> RequestHandlerResult {
+    let response = response?;
+    let bytes = response.body.len();
+    // The connection counts the response when it gets it.
+    let has_room = || memory.responses.try_reserve(bytes).is_some();
+    if bytes <= LARGE_BYTES || route.may_use_reserve() || has_room() {
+        Ok(response)
+    } else {
+        Err(busy())
+    }
 }
 
 fn busy() -> RequestError {

@@ -52,6 +52,8 @@ const MAX_POLL: Duration = Duration::from_secs(120);
 const TOO_LATE_MS: i64 = 500;
 /// Highest distance from the first message in a batch of acknowledgements.
 const MAX_BITS: usize = 1 << 16;
+/// Limit of the memory for the messages that one batch names: enough for about 20,000.
+const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
 /// Serves POP_MESSAGE. If there is no message in memory, a task of its own waits or reads from
 /// disk.
@@ -91,7 +93,10 @@ pub(super) fn pop(
                 .reply_to(request)
                 .encode(out);
         }
-        PopAttemptOutcome::Nothing | PopAttemptOutcome::More | PopAttemptOutcome::Disk(_) => {
+        PopAttemptOutcome::Nothing
+        | PopAttemptOutcome::More
+        | PopAttemptOutcome::Disk(_)
+        | PopAttemptOutcome::Memory(_) => {
             let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
             let deadline = asked.received + poll;
             tokio::spawn(async move {
@@ -304,7 +309,7 @@ fn pop_response(
     job: &ValidatedPopRequest,
     popped: PopResult,
     reply: &DetachedReplyTarget,
-) -> BytesMut {
+) -> Bytes {
     let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
     for part in &popped.parts {
         push(
@@ -337,12 +342,16 @@ fn pop_response(
     } else {
         popped.records.freeze()
     };
-    RemotingCommand::response(response_code::SUCCESS)
+    let frame = RemotingCommand::response(response_code::SUCCESS)
         .with_remark("FOUND")
         .with_header(&header)
         .with_body(body)
         .reply_to(reply)
-        .to_frame()
+        .to_frame();
+    match popped.memory {
+        Some(memory) => memory.attach(frame),
+        None => frame.freeze(),
+    }
 }
 
 /// How many times each message was handed out before. The consumer looks for an entry of the
@@ -667,7 +676,7 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
     if body.acks.is_empty() {
         return Err(RequestError::new(response_code::NO_MESSAGE, "no messages"));
     }
-    let mut all = Vec::new();
+    let (mut all, mut bytes) = (Vec::new(), 0);
     for ack in body.acks {
         let source = match &*ack.retry {
             "1" => PopTopicKind::Retry,
@@ -679,6 +688,11 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
         })?;
         let is_set = |at: &usize| bits[at / 8] & 1 << (at % 8) != 0;
         for at in (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set) {
+            bytes += size_of::<PoppedMessageRef>() + ack.consumer_group.len() + ack.topic.len();
+            if bytes > MAX_BATCH_ACK_BYTES {
+                let remark = "too many acknowledgements in one request";
+                return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
+            }
             all.push(PoppedMessageRef {
                 group: ack.consumer_group.clone(),
                 topic: ack.topic.clone(),
@@ -724,7 +738,7 @@ impl PopLeaseOperation {
                 let response = RemotingCommand::response(response_code::SUCCESS)
                     .with_header(&header)
                     .reply_to(reply);
-                SendAckPayload::Frame(Box::new(response.to_frame()))
+                SendAckPayload::Frame(Box::new(response.to_frame().freeze()))
             }
         }
     }

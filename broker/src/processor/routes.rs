@@ -123,6 +123,11 @@ impl RequestDispatchEntry {
         Self { needs, ..self }
     }
 
+    /// Whether the request may use all of [`memory::MemoryBudget::reserve`].
+    pub(super) fn may_use_reserve(&self) -> bool {
+        self.needs.may_use_reserve()
+    }
+
     /// Finds the row of a request code.
     pub(super) fn of(code: i32) -> Option<&'static Self> {
         static BY_CODE: LazyLock<HashMap<i32, &'static RequestDispatchEntry>> =

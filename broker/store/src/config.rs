@@ -52,6 +52,9 @@ pub struct StoreConfig {
     /// Size of the buffer that keeps the end of the log in memory. Its memory is used only when
     /// needed. Default: 32 MiB.
     pub tail_ring_bytes: usize,
+    /// The memory limit of the process in bytes, which the page cache of its files counts towards.
+    /// Default: none, so the machine's memory.
+    pub memory_limit: Option<u64>,
     /// `maxMessageSize`: limit for the body. A record may be 64 KiB longer. Default: 4 MiB.
     pub max_message_size: usize,
     /// `maxHashSlotNum`. Default: 5,000,000.
@@ -125,6 +128,7 @@ impl StoreConfig {
             write_back_bytes: 16 << 20,
             max_unflushed_bytes: 256 << 20,
             tail_ring_bytes: 32 << 20,
+            memory_limit: None,
             max_message_size: 4 << 20,
             max_hash_slot_num: 5_000_000,
             max_index_num: 20_000_000,

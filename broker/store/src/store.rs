@@ -71,8 +71,6 @@ use crate::sync::signal::{WakeRequest, WakeSignal};
 
 /// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
-/// Used if the system does not say how much memory the machine has.
-const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
 /// Most units and index entries that may wait in memory. Above that, appends are refused.
 const MAX_UNDISPATCHED: usize = 4 << 20;
 /// Number of waiting index entries that wakes the dispatch thread before its interval ends.
@@ -368,6 +366,7 @@ impl MessageStore {
             inherited,
         } = RecoveredStore::open(&config, &clock, &disk)?;
         let end = recovered.end;
+        let memory_bytes = crate::fs::platform::memory_bytes(config.memory_limit);
         let ring_bytes = config
             .tail_ring_bytes
             .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
@@ -439,7 +438,7 @@ impl MessageStore {
             last_flush: Mutex::new(Instant::now()),
             cold_readers: ColdReaderPool::default(),
             counters: StoreCounters::default(),
-            memory_bytes: crate::fs::platform::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
+            memory_bytes,
             boot_timestamp: now,
             recovered_records: recovered.records,
             last_stop,

@@ -17,6 +17,7 @@ mod ha;
 mod jvm_options;
 mod large_metadata;
 mod lmq;
+mod memory;
 mod messages;
 mod metrics;
 mod pops;

@@ -207,6 +207,7 @@ keys! {
     AtStart "maxConnections" max_connections: i32 = 16_384 => 1..=1_000_000, "most open client connections (RocketCluster's own key)";
     AtStart "maxInFlightBytesPerConnection" max_in_flight_bytes_per_connection: i64 = 67_108_864 => 1 << 16..=1 << 40, "the same limit for the sends of one connection (RocketCluster's own key)";
     AtStart "maxInFlightBytes" max_in_flight_bytes: i64 = 268_435_456 => 1 << 20..=1 << 40, "most bytes of sends that are not answered yet; further sends are answered SYSTEM_BUSY (RocketCluster's own key)";
+    AtStart "memoryBudgetBytes" memory_budget_bytes: i64 = 0 => 0..=1 << 40, "memory for the requests and unsent responses of all ports; 0: a quarter of the container's memory limit, or 64 MiB without one (RocketCluster's own key)";
     AtStart "workerThreads" worker_threads: i32 = 0 => 0..=1024, "threads that serve connections; 0: one for each core (RocketCluster's own key)";
     AtStart "shutdownDrainMs" shutdown_drain_ms: i32 = 2_000 => 0..=600_000, "ms for which a stopping broker serves pulls after it has unregistered (RocketCluster's own key)";
     AtStart "configBlackList" config_black_list: String = "configBlackList;brokerConfigPath".to_owned(), "keys that request 25 refuses";

@@ -52,6 +52,7 @@ impl Default for ClientConfig {
         Self {
             limits: ServerConfig {
                 max_frame: MAX_RESPONSE_BYTES,
+                memory: memory::MemoryBudget::unlimited(),
                 ..ServerConfig::default()
             },
             connect_timeout: Duration::from_secs(3),

@@ -6,10 +6,12 @@
 //! the socket does not accept all of it, the frame goes into the outbox, and the task is woken if
 //! it sleeps.
 //!
-//! Memory is limited. A buffer for a long frame grows only as its bytes arrive. For unsent output
-//! there are two limits: at the first the task stops reading, at the second the connection is
-//! closed.
+//! Both directions are counted in the process's [`memory::MemoryBudget`]. The task stops reading
+//! while a long frame waits for memory, and while the peer leaves too much output unread. A peer
+//! that holds memory for which others wait, and makes no progress, loses its connection.
 
+mod input;
+mod output;
 mod service;
 
 use std::collections::HashMap;
@@ -22,7 +24,8 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering}
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use memory::{MemoryPool, SMALL_BYTES, StallDetector};
 use parking_lot::Mutex;
 use protocol::command::{DetachedReplyTarget, ReplyTarget};
 use protocol::frame::{MAX_BODY, split_frame};
@@ -32,25 +35,24 @@ use protocol::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
 
+use self::input::InputBuffer;
+use self::output::OutputQueue;
 pub use self::service::{RemotingService, ServerConfig};
 use crate::log_throttle::LogThrottle;
 use crate::signature::Credentials;
 use crate::tls::{self, MaybeTlsStream};
 
-/// Initial size of a read buffer. It is enough for a pull or a heartbeat.
-const READ_BUFFER: usize = 8 * 1024;
+/// Larger buffers are freed as soon as they are empty.
+const MAX_RETAINED_BUFFER: usize = 1024 * 1024;
 
-/// A buffer that was filled by one read grows up to this size, so that a busy sender needs fewer
-/// reads.
-const READ_BUFFER_BUSY: usize = 128 * 1024;
-
-/// Larger buffers are freed when they are empty.
-const MAX_RETAINED_BUFFER: usize = 256 * 1024;
+/// A connection that holds memory of the budget frees its empty buffers in this interval, and
+/// checks the progress of its peer.
+const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longest plausible frame. If another protocol's text is read as a length, the value is usually
 /// higher.
@@ -79,9 +81,8 @@ pub enum InvokeError {
 }
 
 /// Output of other threads for the connection's task.
-#[derive(Default)]
 struct Outbox {
-    frames: BytesMut,
+    frames: OutputQueue,
     /// Unsent bytes of the task itself, as it last reported. They count towards the limit.
     unsent: usize,
     /// Set while the task sleeps and has not been woken yet.
@@ -92,9 +93,23 @@ struct Outbox {
     begun: bool,
     /// Another thread has written to the socket since the task last checked.
     sent: bool,
+    /// Somebody waits for [`Connection::drained`].
+    awaited: bool,
 }
 
 impl Outbox {
+    fn new(pool: &MemoryPool) -> Self {
+        Self {
+            frames: OutputQueue::new(pool),
+            unsent: 0,
+            waker: None,
+            socket: None,
+            begun: false,
+            sent: false,
+            awaited: false,
+        }
+    }
+
     /// Writes as much as the socket accepts at once, and returns the number of bytes. This is
     /// allowed only while the task sleeps and has no unsent output, so that frames are never mixed.
     fn send_now(&mut self, frames: &[u8]) -> usize {
@@ -115,8 +130,6 @@ impl Outbox {
 /// State that all connections of a server or client share.
 #[derive(Debug, Default)]
 pub(crate) struct SharedConnectionState {
-    /// Bytes in their buffers for incomplete long frames.
-    incomplete: AtomicUsize,
     /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the
     /// token.
     stopping: AtomicBool,
@@ -194,7 +207,13 @@ pub struct Connection {
     id: u64,
     peer: SocketAddr,
     local: SocketAddr,
+    outbox_limit: usize,
     outbox_hard_limit: usize,
+    responses: MemoryPool,
+    /// The queue of large responses, see [`Connection::response_turn`].
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The connection is no longer congested, or it is closed.
+    drained: Notify,
     shared: Arc<SharedConnectionState>,
     open: AtomicBool,
     outbox: Mutex<Outbox>,
@@ -208,8 +227,15 @@ pub struct Connection {
     credentials: Option<Arc<Credentials>>,
     /// The other side has shown a certificate.
     certified: AtomicBool,
+    identified: AtomicBool,
     /// Gets the frames at once, if the peer is in this process.
     receiver: Option<FrameSink>,
+}
+
+/// The right to queue the next large response of a connection. Drop it when that is done.
+#[must_use]
+pub struct ResponseTurn {
+    _guard: OwnedMutexGuard<()>,
 }
 
 /// Takes the frames that are sent through a handle. They are complete.
@@ -261,22 +287,42 @@ impl Connection {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             peer,
             local,
+            outbox_limit: config.outbox_limit,
             outbox_hard_limit: config.outbox_hard_limit,
+            responses: config.memory.responses.clone(),
+            turn: Arc::default(),
+            drained: Notify::new(),
             shared,
             open: AtomicBool::new(true),
-            outbox: Mutex::default(),
+            outbox: Mutex::new(Outbox::new(&config.memory.responses)),
             in_flight: AtomicUsize::new(0),
             deferral_us: AtomicU64::new(0),
             next_opaque: AtomicI32::new(0),
             waiting: Mutex::default(),
             credentials,
             certified: AtomicBool::new(false),
+            identified: AtomicBool::new(false),
             receiver: None,
         }
     }
 
     pub(crate) fn set_peer_certified(&self, certified: bool) {
         self.certified.store(certified, Ordering::Relaxed);
+        if certified {
+            self.set_identified();
+        }
+    }
+
+    /// Notes that the peer has authenticated. From now on its connection is not closed to make room
+    /// for a new one, and its requests do not share their memory with those of unknown peers.
+    #[inline]
+    pub fn set_identified(&self) {
+        self.identified.store(true, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn is_identified(&self) -> bool {
+        self.identified.load(Ordering::Relaxed)
     }
 
     /// Whether the other side has shown a certificate, see
@@ -292,7 +338,7 @@ impl Connection {
 
     /// Takes the frames that were sent through a [`Connection::detached`] handle.
     pub fn take_sent(&self) -> BytesMut {
-        std::mem::take(&mut self.outbox.lock().frames)
+        self.outbox.lock().frames.take()
     }
 
     /// Unique in this process; never reused.
@@ -325,6 +371,40 @@ impl Connection {
     pub fn unsent_bytes(&self) -> usize {
         let outbox = self.outbox.lock();
         outbox.frames.len() + outbox.unsent
+    }
+
+    /// Whether the peer must take some of this much output before it gets more.
+    #[inline]
+    fn is_too_much(&self, unsent: usize) -> bool {
+        unsent > SMALL_BYTES && (unsent > self.outbox_limit || self.responses.is_under_pressure())
+    }
+
+    /// Whether the peer should take some of its output before it gets more.
+    pub fn is_congested(&self) -> bool {
+        self.is_too_much(self.unsent_bytes())
+    }
+
+    /// Like [`Connection::response_turn`], but `None` instead of a wait.
+    pub fn try_response_turn(&self) -> Option<ResponseTurn> {
+        let _guard = Arc::clone(&self.turn).try_lock_owned().ok()?;
+        (!self.is_congested()).then_some(ResponseTurn { _guard })
+    }
+
+    /// Waits until earlier large responses are queued and the connection is not congested, so that
+    /// one peer takes only a little of the budget. `None` if the connection closes.
+    pub async fn response_turn(&self) -> Option<ResponseTurn> {
+        let _guard = Arc::clone(&self.turn).lock_owned().await;
+        while self.is_open() {
+            {
+                let mut outbox = self.outbox.lock();
+                outbox.awaited = self.is_too_much(outbox.frames.len() + outbox.unsent);
+                if !outbox.awaited {
+                    return Some(ResponseTurn { _guard });
+                }
+            }
+            self.drained.notified().await;
+        }
+        None
     }
 
     /// Counts a request whose response has to wait.
@@ -385,11 +465,33 @@ impl Connection {
         if rest.is_empty() {
             return true;
         }
-        outbox.frames.extend_from_slice(rest);
+        outbox.frames.tail.extend_from_slice(rest);
+        outbox.frames.count();
+        self.announce(outbox)
+    }
+
+    /// Queues a frame without copying its body, which must be counted in the budget already, see
+    /// [`memory::MemoryReservation::attach`]. `head` is everything in front of the body.
+    pub fn send_with_body(&self, head: &[u8], body: Bytes) -> bool {
+        if self.receiver.is_some() {
+            return self.send_encoded(&[head, &body].concat());
+        }
+        let mut outbox = self.outbox.lock();
+        if !self.is_open() {
+            return false;
+        }
+        outbox.frames.tail.extend_from_slice(head);
+        outbox.frames.push(body);
+        self.announce(outbox)
+    }
+
+    /// Wakes the task for new frames. Returns false if they were too many.
+    fn announce(&self, mut outbox: parking_lot::MutexGuard<'_, Outbox>) -> bool {
         let waker = outbox.waker.take();
         let full = outbox.frames.len() + outbox.unsent > self.outbox_hard_limit;
-        if full {
-            outbox.frames = BytesMut::new();
+        // The task of a closed connection may have emptied the outbox for the last time.
+        if full || !self.is_open() {
+            outbox.frames.clear();
         }
         drop(outbox);
         if full {
@@ -562,6 +664,8 @@ enum ConnectionEvent {
     Sent(usize),
     /// There are frames in the outbox, or the connection was closed.
     Outbox,
+    /// The read buffer has got room for a long frame.
+    Grown,
     Timer,
     Shutdown,
     Failed(std::io::Error),
@@ -609,10 +713,10 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         config,
         service,
         headers: RemotingHeaderCache::default(),
-        input: BytesMut::with_capacity(READ_BUFFER),
-        read_size: READ_BUFFER,
-        output: BytesMut::new(),
-        charged: 0,
+        input: InputBuffer::new(),
+        output: OutputQueue::new(&config.memory.responses),
+        progress: StallDetector::default(),
+        review: None,
         active: Instant::now(),
         partial_since: None,
         greeted: false,
@@ -648,7 +752,8 @@ impl<S: RemotingService> Drop for ConnectionCloseGuard<'_, S> {
     fn drop(&mut self) {
         self.connection.open.store(false, Ordering::Release);
         self.connection.fail_pending();
-        *self.connection.outbox.lock() = Outbox::default();
+        *self.connection.outbox.lock() = Outbox::new(&self.connection.responses);
+        self.connection.drained.notify_one();
         self.service.closed(self.connection, &mut self.local);
     }
 }
@@ -661,7 +766,7 @@ enum ConnectionCloseReason {
     SlowFrame,
     Shutdown,
     Tls,
-    Incomplete,
+    Stalled,
     Decode(DecodeError),
     Io(std::io::Error),
 }
@@ -675,8 +780,8 @@ impl fmt::Display for ConnectionCloseReason {
             ConnectionCloseReason::SlowFrame => f.write_str("a frame was not completed in time"),
             ConnectionCloseReason::Shutdown => f.write_str("shutdown"),
             ConnectionCloseReason::Tls => f.write_str("TLS handshake, and TLS is not enabled"),
-            ConnectionCloseReason::Incomplete => {
-                f.write_str("too much memory is used for incomplete frames")
+            ConnectionCloseReason::Stalled => {
+                f.write_str("it held memory for which others wait, and made no progress")
             }
             ConnectionCloseReason::Decode(error) => write!(f, "malformed frame: {error}"),
             ConnectionCloseReason::Io(error) => write!(f, "{error}"),
@@ -690,12 +795,11 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     config: &'c ServerConfig,
     service: &'c S,
     headers: RemotingHeaderCache,
-    input: BytesMut,
-    /// Free space in the buffer before each read.
-    read_size: usize,
-    output: BytesMut,
-    /// This connection's part of [`SharedConnectionState::incomplete`].
-    charged: usize,
+    input: InputBuffer,
+    output: OutputQueue,
+    progress: StallDetector,
+    /// When [`ConnectionTask::review_memory`] is due, if the connection holds memory.
+    review: Option<Instant>,
     /// When bytes were last transferred in either direction.
     active: Instant,
     /// When the first bytes of the incomplete frame in the buffer arrived.
@@ -714,20 +818,18 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     armed: Option<Waker>,
 }
 
-impl<S: RemotingService, IO> Drop for ConnectionTask<'_, S, IO> {
-    fn drop(&mut self) {
-        let total = &self.connection.shared.incomplete;
-        total.fetch_sub(self.charged, Ordering::Relaxed);
-    }
-}
-
-impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, S, IO> {
+impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'c, S, IO> {
     async fn run(&mut self, local: &mut S::ConnectionState) -> ConnectionCloseReason {
         let shared = Arc::clone(&self.connection.shared);
         let mut timer = pin!(sleep_until(self.deadline()));
         let mut cancelled = pin!(shared.stop.cancelled());
         loop {
-            self.collect_outbox();
+            let holds_memory = self.collect_outbox() || self.input.holds_memory();
+            if holds_memory && self.review.is_none() {
+                self.review = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
+                timer.as_mut().reset(self.deadline());
+                self.armed = None;
+            }
             if !self.connection.is_open() {
                 return ConnectionCloseReason::Closed;
             }
@@ -745,16 +847,10 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                 ConnectionEvent::Sent(count) => {
                     self.output.advance(count);
                     self.active = Instant::now();
-                    if self.output.is_empty() {
-                        if self.output.capacity() > MAX_RETAINED_BUFFER {
-                            self.output = BytesMut::new();
-                        } else {
-                            self.output.clear();
-                        }
-                    }
+                    self.progress.transferred(count);
                     if self.stalled
                         && self.deferred_until.is_none()
-                        && self.output.len() <= self.config.outbox_limit / 2
+                        && !self.connection.is_too_much(2 * self.output.len())
                         && let Err(end) = self.process(local)
                     {
                         return end;
@@ -762,11 +858,12 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                 }
                 ConnectionEvent::Received(count) => {
                     self.active = Instant::now();
-                    if let Err(end) = self.received(count, local) {
+                    self.progress.transferred(count);
+                    if let Err(end) = self.received(local) {
                         return end;
                     }
                 }
-                ConnectionEvent::Outbox => {}
+                ConnectionEvent::Outbox | ConnectionEvent::Grown => {}
                 ConnectionEvent::Timer => {
                     let now = Instant::now();
                     if std::mem::take(&mut self.connection.outbox.lock().sent) {
@@ -790,6 +887,9 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                     if self.active + self.config.idle <= now {
                         return ConnectionCloseReason::Idle;
                     }
+                    if let Err(end) = self.review_memory(now) {
+                        return end;
+                    }
                     let deadline = self.deadline();
                     timer.as_mut().reset(deadline);
                     self.armed = None;
@@ -808,6 +908,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
 
     fn deadline(&self) -> Instant {
         let idle = self.active + self.config.idle;
+        let idle = self.review.map_or(idle, |review| review.min(idle));
         match (self.draining.or(self.deferred_until), self.partial_since) {
             (Some(until), _) => until,
             (None, Some(since)) => idle.min(since + self.config.idle),
@@ -831,24 +932,50 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         self.process(local)
     }
 
-    /// Takes over the output that other threads have queued.
-    fn collect_outbox(&mut self) {
+    /// Frees empty buffers, and gives up on a peer that keeps others waiting for memory.
+    fn review_memory(&mut self, now: Instant) -> Result<(), ConnectionCloseReason> {
+        if self.review.take_if(|due| *due <= now).is_none() {
+            return Ok(());
+        }
+        self.input.release_spare();
+        self.output.release_spare();
+        self.connection.outbox.lock().frames.release_spare();
+        let responses = &self.connection.responses;
+        let held = [
+            // A deferred request waits for this server, not for its peer.
+            self.input
+                .blocked_pool()
+                .filter(|_| self.deferred_until.is_none()),
+            self.output.holds_memory().then_some(responses),
+        ];
+        let mut held = held.into_iter().flatten().peekable();
+        if self.progress.is_stalled(held.peek().is_some(), now)
+            && let Some(pool) = held.find(|pool| pool.is_exhausted())
+        {
+            pool.count_eviction();
+            return Err(ConnectionCloseReason::Stalled);
+        }
+        Ok(())
+    }
+
+    /// Takes over the output that other threads have queued. Returns whether buffers for output
+    /// hold memory of the budget.
+    fn collect_outbox(&mut self) -> bool {
+        self.output.count();
         let mut outbox = self.connection.outbox.lock();
         outbox.waker = None;
         if !outbox.frames.is_empty() {
-            if outbox.begun {
-                outbox.frames.extend_from_slice(&self.output);
-                self.output.clear();
+            if std::mem::take(&mut outbox.begun) {
+                outbox.frames.append(&mut self.output);
             }
-            if self.output.is_empty() {
-                std::mem::swap(&mut self.output, &mut outbox.frames);
-            } else {
-                self.output.extend_from_slice(&outbox.frames);
-                outbox.frames.clear();
-            }
-            outbox.begun = false;
+            self.output.append(&mut outbox.frames);
         }
         outbox.unsent = self.output.len();
+        if outbox.awaited && !self.connection.is_too_much(outbox.unsent) {
+            outbox.awaited = false;
+            self.connection.drained.notify_one();
+        }
+        self.output.holds_memory() || outbox.frames.holds_memory()
     }
 
     fn poll_event(
@@ -858,7 +985,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         cancelled: Pin<&mut impl Future<Output = ()>>,
     ) -> Poll<ConnectionEvent> {
         if !self.output.is_empty() {
-            match Pin::new(&mut self.io).poll_write(cx, &self.output) {
+            match Pin::new(&mut self.io).poll_write(cx, self.output.front()) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionEvent::EndOfStream),
                 Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionEvent::Sent(count)),
                 Poll::Ready(Err(error)) => return Poll::Ready(ConnectionEvent::Failed(error)),
@@ -867,9 +994,16 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         }
         // If the peer does not read its responses, the task stops reading from it. Further requests
         // then wait in the peer's own socket.
-        if self.output.len() <= self.config.outbox_limit && !self.stalled && self.draining.is_none()
+        if self.stalled || self.draining.is_some() || self.connection.is_too_much(self.output.len())
         {
-            match self.poll_read(cx) {
+            self.input.stop_waiting();
+        } else if self.input.is_full() {
+            let pool = self.request_pool();
+            if self.input.poll_grow(cx, pool).is_ready() {
+                return Poll::Ready(ConnectionEvent::Grown);
+            }
+        } else {
+            match poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input.bytes) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionEvent::EndOfStream),
                 Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionEvent::Received(count)),
                 Poll::Ready(Err(error)) => return Poll::Ready(ConnectionEvent::Failed(error)),
@@ -902,56 +1036,22 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         Poll::Pending
     }
 
-    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
-        if self.input.capacity() - self.input.len() < self.read_size / 2 {
-            // The buffer grows with the bytes that have arrived, and not by the length that the
-            // peer announced.
-            self.input.reserve(self.read_size.max(self.input.len()));
+    fn request_pool(&self) -> &'c MemoryPool {
+        if self.config.authenticates && !self.connection.is_identified() {
+            &self.config.memory.unauthenticated
+        } else {
+            &self.config.memory.requests
         }
-        poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input)
     }
 
-    fn received(
-        &mut self,
-        count: usize,
-        local: &mut S::ConnectionState,
-    ) -> Result<(), ConnectionCloseReason> {
+    fn received(&mut self, local: &mut S::ConnectionState) -> Result<(), ConnectionCloseReason> {
         if !self.greeted {
             self.greeted = true;
-            if self.input.first() == Some(&tls::HANDSHAKE) {
+            if self.input.bytes.first() == Some(&tls::HANDSHAKE) {
                 return Err(ConnectionCloseReason::Tls);
             }
         }
-        if count >= self.read_size {
-            self.read_size = (self.read_size * 2).min(READ_BUFFER_BUSY);
-        }
-        self.process(local)?;
-        self.account_buffer_memory()
-    }
-
-    /// Updates the shared count of buffer memory, if this buffer is larger than every connection
-    /// may have.
-    fn account_buffer_memory(&mut self) -> Result<(), ConnectionCloseReason> {
-        let needed = match self.input.capacity() {
-            capacity if capacity > 2 * READ_BUFFER_BUSY => capacity,
-            _ => 0,
-        };
-        if needed == self.charged {
-            return Ok(());
-        }
-        let total = &self.connection.shared.incomplete;
-        let before = if needed > self.charged {
-            total.fetch_add(needed - self.charged, Ordering::Relaxed)
-        } else {
-            total.fetch_sub(self.charged - needed, Ordering::Relaxed)
-        };
-        let grown = needed > self.charged;
-        let all = before + needed - self.charged;
-        self.charged = needed;
-        if grown && all > self.config.max_incomplete {
-            return Err(ConnectionCloseReason::Incomplete);
-        }
-        Ok(())
+        self.process(local)
     }
 
     /// Handles the complete frames in the buffer, and then the end of the batch. If there is too
@@ -960,7 +1060,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         let mut done = 0;
         self.stalled = false;
         let end = loop {
-            if self.output.len() > self.config.outbox_limit {
+            if self.connection.is_too_much(self.output.len()) {
                 self.stalled = true;
                 break Ok(());
             }
@@ -972,14 +1072,14 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         };
         if done > 0 {
             self.service
-                .batch_end(self.connection, local, &mut self.output);
-            self.input.advance(done);
-        }
-        if self.input.is_empty() {
-            self.partial_since = None;
-            if self.input.capacity() > MAX_RETAINED_BUFFER {
-                self.input = BytesMut::with_capacity(self.read_size);
+                .batch_end(self.connection, local, &mut self.output.tail);
+            if !self.config.authenticates {
+                self.connection.set_identified();
             }
+            self.input.consume(done, self.request_pool());
+        }
+        if self.input.bytes.is_empty() {
+            self.partial_since = None;
         } else if done > 0 || self.partial_since.is_none() {
             self.partial_since = Some(self.active);
         }
@@ -988,7 +1088,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
 
     /// Handles the frame at `at` and returns its length; 0 if it is incomplete or deferred.
     fn frame(&mut self, at: usize, local: &mut S::ConnectionState) -> Result<usize, DecodeError> {
-        let Some((length, rest)) = self.input[at..].split_first_chunk() else {
+        let Some((length, rest)) = self.input.bytes[at..].split_first_chunk() else {
             return Ok(0);
         };
         let length = u32::from_be_bytes(*length) as usize;
@@ -1016,12 +1116,12 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
             frame_len: 4 + length,
             received: self.active.into_std(),
         };
-        let answered_from = self.output.len();
+        let answered_from = self.output.tail.len();
         self.service
-            .request(self.connection, local, request, &mut self.output);
+            .request(self.connection, local, request, &mut self.output.tail);
         if header.is_oneway() {
             // A oneway request is never answered, whatever the handler wrote.
-            self.output.truncate(answered_from);
+            self.output.tail.truncate(answered_from);
         }
         let deferral_us = self.connection.deferral_us.load(Ordering::Relaxed);
         if deferral_us != 0 {

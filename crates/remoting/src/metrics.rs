@@ -3,6 +3,7 @@
 use std::fmt::{self, Debug};
 use std::sync::atomic::AtomicU64;
 
+use memory::{MemoryBudget, MemoryPool};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{
     EncodeCounterValue, EncodeGaugeValue, EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet,
@@ -83,6 +84,34 @@ impl MetricsPage {
     /// Adds the number of requests, with the name of their code as label.
     pub fn requests(&mut self, name: &str, help: &str, requests: &RequestCounter) {
         self.register(name, help, requests.0.clone());
+    }
+
+    /// The pools of a memory budget. The names of the metrics begin with `prefix`.
+    pub fn memory(&mut self, prefix: &str, budget: &MemoryBudget) {
+        fn rows<V>(budget: &MemoryBudget, value: fn(&MemoryPool) -> V) -> Vec<(MetricLabels, V)> {
+            let row = |(name, pool): (&str, _)| (vec![("pool", name.to_owned())], value(pool));
+            budget.pools().map(row).into()
+        }
+        self.gauges(
+            &format!("{prefix}_memory_budget_bytes"),
+            "size of each pool of the memory budget",
+            rows(budget, MemoryPool::limit),
+        );
+        self.gauges(
+            &format!("{prefix}_memory_used_bytes"),
+            "memory of each pool that requests and unsent responses hold",
+            rows(budget, MemoryPool::used),
+        );
+        self.counters(
+            &format!("{prefix}_memory_waits"),
+            "requests and responses that had to wait for memory",
+            rows(budget, MemoryPool::waits),
+        );
+        self.counters(
+            &format!("{prefix}_memory_evictions"),
+            "connections that were closed because they stalled while others needed their memory",
+            rows(budget, MemoryPool::evictions),
+        );
     }
 
     /// The text of the response.

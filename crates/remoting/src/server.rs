@@ -7,12 +7,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use protocol::{RemotingCommand, response_code};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::SharedConnectionState;
 pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
-use crate::listen::canonical;
+use crate::listen::{ConnectionTaskSet, canonical};
 use crate::tls::{MaybeTlsStream, RejectedTlsConnection};
 
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
@@ -33,7 +32,7 @@ pub async fn serve<S: RemotingService>(
 ) -> io::Result<()> {
     let config = Arc::new(config);
     let shared = Arc::new(SharedConnectionState::default());
-    let mut tasks = JoinSet::new();
+    let mut tasks = ConnectionTaskSet::new(config.max_connections);
     loop {
         tokio::select! {
             biased;
@@ -41,14 +40,16 @@ pub async fn serve<S: RemotingService>(
             Some(ended) = tasks.join_next() => log_task_exit(ended),
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    if tasks.len() >= config.max_connections {
+                    // The peer may have disconnected already.
+                    let Ok(local) = stream.local_addr() else { continue };
+                    let connection = Connection::new(canonical(peer), canonical(local), &config, Arc::clone(&shared), None);
+                    let known = Arc::downgrade(&connection);
+                    let is_identified = move || known.upgrade().is_some_and(|known| known.is_identified());
+                    let (limits, service, shared) = (Arc::clone(&config), Arc::clone(&service), Arc::clone(&shared));
+                    let task = async move { serve_tcp(stream, &connection, &limits, &shared, &*service).await };
+                    if !tasks.spawn(is_identified, task) {
                         tracing::warn!(peer = %canonical(peer), limit = config.max_connections, "too many connections, closed");
-                        continue;
                     }
-                    let (config, service, shared) = (Arc::clone(&config), Arc::clone(&service), Arc::clone(&shared));
-                    tasks.spawn(async move {
-                        serve_tcp(stream, &config, shared, &*service).await;
-                    });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
@@ -96,16 +97,13 @@ impl RemotingService for TlsRequiredService {
 
 async fn serve_tcp<S: RemotingService>(
     stream: TcpStream,
+    connection: &Arc<Connection>,
     config: &ServerConfig,
-    shared: Arc<SharedConnectionState>,
+    shared: &SharedConnectionState,
     service: &S,
 ) {
-    // The peer may have disconnected already.
-    let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
-        return;
-    };
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%peer, %error, "TCP_NODELAY not set");
+        tracing::debug!(peer = %connection.peer(), %error, "TCP_NODELAY not set");
     }
     let stream = match &config.tls {
         None => MaybeTlsStream::Plain(stream),
@@ -114,15 +112,13 @@ async fn serve_tcp<S: RemotingService>(
             accepted = tokio::time::timeout(config.idle, tls.accept_or_log(stream)) => match accepted {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(RejectedTlsConnection { plain: Some(stream), .. })) => {
-                    let connection = Connection::new(canonical(peer), canonical(local), config, shared, None);
-                    let told = crate::connection::run_over(&connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
+                    let told = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
                     return Box::pin(told).await;
                 }
                 Ok(Err(_)) | Err(_) => return,
             },
         },
     };
-    let connection = Connection::new(canonical(peer), canonical(local), config, shared, None);
     connection.set_peer_certified(stream.is_certified());
-    crate::connection::run_over(&connection, stream, config, service).await;
+    crate::connection::run_over(connection, stream, config, service).await;
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use config::broker::BrokerConfig;
+use memory::MemoryBudget;
 use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use remoting::{ClientConfig, RemotingClient, TlsContext};
@@ -28,8 +29,9 @@ use crate::access::plain::PlainAcl;
 use crate::config_file;
 use crate::node::settings::BrokerSettings;
 
-/// Used if the machine does not report its memory.
-const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
+/// The budget of a broker without a memory limit. With the tail ring and the program itself it fits
+/// the 128 MiB that the operator requests by default.
+const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
 
 /// The phase of the broker between start and stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +57,8 @@ pub struct BrokerNode {
     pub role: ReplicaRoleWatch,
     /// Upstream's statistics.
     pub stats: Arc<BrokerStatsManager>,
+    /// Memory for the requests and unsent responses of all ports.
+    pub memory: MemoryBudget,
     /// Counters of `/metrics`.
     pub metrics: Arc<BrokerMetrics>,
     /// Requests registrations with the name servers.
@@ -129,6 +133,14 @@ impl BrokerNode {
         Self {
             role: ReplicaRoleWatch::new(role),
             stats,
+            memory: match (
+                usize::try_from(raw.memory_budget_bytes),
+                settings.memory_limit,
+            ) {
+                (Ok(bytes @ 1..), _) => MemoryBudget::new(bytes),
+                (_, Some(limit)) => MemoryBudget::within(limit),
+                (_, None) => MemoryBudget::new(DEFAULT_MEMORY_BUDGET_BYTES),
+            },
             metrics: Arc::new(BrokerMetrics::default()),
             registrar,
             tls,
@@ -146,7 +158,7 @@ impl BrokerNode {
             added_properties: ArcSwap::from_pointee(added_properties(raw)),
             unique_key_prefix: unique_key_prefix(settings.advertised),
             unique_key_counter: AtomicU32::new(0),
-            in_memory_total: store::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
+            in_memory_total: store::memory_bytes(settings.memory_limit),
             phase: AtomicU8::new(BrokerLifecyclePhase::Starting as u8),
             open_connections: AtomicUsize::new(0),
             connection_closed: Notify::new(),

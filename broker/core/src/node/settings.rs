@@ -112,6 +112,7 @@ impl BrokerSettings {
             shutdown_drain: Duration::from_millis(
                 u64::try_from(config.shutdown_drain_ms).unwrap_or(0),
             ),
+            memory_limit: memory::cgroup::memory_limit(),
             config_hash: String::new(),
             config_path: None,
             http_port_by_default: false,
@@ -480,6 +481,8 @@ pub struct BrokerSettings {
     pub delete_when: Vec<u8>,
     /// How long pulls are served after the broker has unregistered.
     pub shutdown_drain: Duration,
+    /// The memory limit of the process in bytes, if it has one.
+    pub memory_limit: Option<u64>,
     /// Hash of the file with which the process started; empty without a file.
     pub config_hash: String,
     /// The file given with `-c`.

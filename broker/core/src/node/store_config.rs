@@ -31,6 +31,7 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
         flush_least_pages: size(raw.flush_commit_log_least_pages, base.flush_least_pages),
         flush_thorough_interval: ms(raw.flush_commit_log_thorough_interval),
         tail_ring_bytes: size(raw.tail_ring_bytes, base.tail_ring_bytes),
+        memory_limit: settings.memory_limit,
         max_message_size: size(raw.max_message_size, base.max_message_size),
         max_hash_slot_num: size(raw.max_hash_slot_num, base.max_hash_slot_num),
         max_index_num: size(raw.max_index_num, base.max_index_num),

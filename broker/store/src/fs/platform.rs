@@ -3,17 +3,24 @@
 
 use std::fs::File;
 
-/// The machine's memory in bytes, if the system provides it.
+/// Used if the machine does not report its memory.
+const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
+
+/// The memory in bytes that a process with this limit can use on this machine.
+pub fn memory_bytes(limit: Option<u64>) -> u64 {
+    let machine = machine_memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES);
+    limit.map_or(machine, |limit| limit.min(machine))
+}
+
 #[cfg(target_os = "linux")]
-pub fn memory_bytes() -> Option<u64> {
+fn machine_memory_bytes() -> Option<u64> {
     let info = rustix::system::sysinfo();
     let total = info.totalram.saturating_mul(u64::from(info.mem_unit));
     (total > 0).then_some(total)
 }
 
-/// The machine's memory in bytes, if the system provides it.
 #[cfg(not(target_os = "linux"))]
-pub fn memory_bytes() -> Option<u64> {
+fn machine_memory_bytes() -> Option<u64> {
     None
 }
 

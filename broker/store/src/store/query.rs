@@ -15,6 +15,8 @@ const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
 
 /// Records that one query by key returns at most, whatever is asked (upstream `maxMsgsNumBatch`).
 const MAX_QUERY: usize = 64;
+/// Limit of the bytes of one query's records. The first record may be longer.
+const MAX_QUERY_BYTES: usize = 8 << 20;
 
 /// If the gap between two records is not larger than this, they are read together.
 const MAX_GAP: u64 = 16 << 10;
@@ -161,11 +163,17 @@ impl MessageStore {
             StoredRecord::parse(record, false)
                 .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
         };
+        let mut bytes = 0;
+        let fits = |record: &Bytes| {
+            bytes += record.len();
+            bytes <= MAX_QUERY_BYTES.max(record.len())
+        };
         QueryMessageResult {
             records: found
                 .into_iter()
                 .filter_map(|phy_offset| self.record_at_known(phy_offset))
                 .filter(wanted)
+                .take_while(fits)
                 .collect(),
             index_last_update_timestamp: index.last_timestamp(),
             index_last_update_phy_offset: index.last_phy().map_or(0, |p| p as i64),

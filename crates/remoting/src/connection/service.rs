@@ -4,10 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use memory::MemoryBudget;
 use protocol::MAX_FRAME;
 
 use super::{Connection, RemotingRequestView};
 use crate::tls::TlsContext;
+
+/// The budget of a server that was given none. Its pool for requests holds five of the longest
+/// frames.
+const DEFAULT_BUDGET_BYTES: usize = 256 << 20;
 
 /// Limits of a server or a client.
 #[derive(Clone, Debug)]
@@ -15,14 +20,18 @@ pub struct ServerConfig {
     /// Largest value of a frame's length field; a longer frame closes its connection. Default: 16
     /// MiB, upstream's limit.
     pub max_frame: usize,
-    /// Limit of open connections; further ones are closed at once. Default: 10,000.
+    /// Limit of open connections; a further one replaces the oldest whose peer has not identified
+    /// itself, or is closed at once. Default: 10,000.
     pub max_connections: usize,
     /// A connection is closed if no byte was transferred for this long, or if a frame is still
     /// incomplete after this time. Default: 120 s, as upstream.
     pub idle: Duration,
-    /// Limit of one server's memory for incomplete long frames. A connection that needs more is
-    /// closed. Default: 256 MiB, which is enough for sixteen of the longest frames.
-    pub max_incomplete: usize,
+    /// Memory for requests and unsent output; all ports of a process share it. Default: 256 MiB of
+    /// its own.
+    pub memory: MemoryBudget,
+    /// Whether peers identify themselves by a certificate or through [`Connection::set_identified`].
+    /// Otherwise any request does it. Default: false.
+    pub authenticates: bool,
     /// If there is more unsent output, the task stops reading from the connection. Default: 1 MiB.
     pub outbox_limit: usize,
     /// If there is more unsent output, the connection is closed. Default: 64 MiB.
@@ -39,7 +48,8 @@ impl Default for ServerConfig {
             max_frame: MAX_FRAME,
             max_connections: 10_000,
             idle: Duration::from_secs(120),
-            max_incomplete: 256 * 1024 * 1024,
+            memory: MemoryBudget::new(DEFAULT_BUDGET_BYTES),
+            authenticates: false,
             outbox_limit: 1024 * 1024,
             outbox_hard_limit: 64 * 1024 * 1024,
             linger: Duration::from_secs(1),

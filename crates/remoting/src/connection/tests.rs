@@ -1,6 +1,7 @@
 use std::sync::atomic::AtomicUsize;
 
 use bytes::BufMut;
+use memory::{MemoryBudget, STALL_TIMEOUT};
 use protocol::response_code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
@@ -253,84 +254,148 @@ async fn a_frame_that_never_ends_is_given_up_although_bytes_trickle_in() {
     rig.task.await.unwrap();
 }
 
-#[tokio::test]
-async fn memory_follows_what_arrived_and_not_what_was_declared() {
-    let (mut peer, io) = duplex(1 << 16);
-    let config = ServerConfig::default();
-    let address = "127.0.0.1:1".parse().unwrap();
-    let connection = Connection::new(address, address, &config, Arc::default(), None);
-    let service = EchoService::default();
-    let mut task = ConnectionTask {
-        connection: &connection,
-        io,
-        config: &config,
-        service: &service,
-        headers: RemotingHeaderCache::default(),
-        input: BytesMut::new(),
-        read_size: READ_BUFFER,
-        output: BytesMut::new(),
-        charged: 0,
-        active: Instant::now(),
-        partial_since: None,
-        greeted: false,
-        stalled: false,
-        deferred_until: None,
-        draining: None,
-        armed: None,
+const MIB: usize = 1 << 20;
+
+/// 3 MiB for requests, 3 MiB for responses, 1 MiB for unauthenticated peers.
+fn small_budget() -> (MemoryBudget, ServerConfig) {
+    let memory = MemoryBudget::new(8 * MIB);
+    let config = ServerConfig {
+        memory: memory.clone(),
+        ..ServerConfig::default()
     };
-    peer.write_u32(15 << 20).await.unwrap();
-    let mut sent = 4;
-    for _ in 0..20 {
-        peer.write_all(&[0; 5000]).await.unwrap();
-        sent += 5000;
-        while task.input.len() < sent {
-            let count = std::future::poll_fn(|cx| task.poll_read(cx)).await.unwrap();
-            task.received(count, &mut ())
-                .map_err(|end| end.to_string())
-                .unwrap();
+    (memory, config)
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn echo(peer: &mut DuplexStream, bytes: usize) {
+    let frame = request(ECHO, 1, &vec![5; bytes]).to_frame();
+    peer.write_all(&frame).await.unwrap();
+    assert!(read_frame(peer).await.body == vec![5; bytes]);
+}
+
+/// A connection whose peer has sent the first part of a long frame.
+async fn begun_frame(config: &ServerConfig, length: usize) -> ConnectionFixture {
+    let mut rig = rig(config.clone(), 1 << 16);
+    rig.peer.write_u32(length as u32).await.unwrap();
+    rig.peer.write_all(&[0; SMALL_BYTES]).await.unwrap();
+    rig
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_frames_take_turns_and_their_memory_is_freed() {
+    let (memory, config) = small_budget();
+    // One of them is longer than the whole pool.
+    let clients = [2 * MIB, 5 * MIB, 2 * MIB, MIB, 100_000, 2 * MIB].map(|bytes| {
+        let mut rig = rig(config.clone(), 1 << 16);
+        tokio::spawn(async move {
+            echo(&mut rig.peer, bytes).await;
+            echo(&mut rig.peer, bytes / 10).await;
+            rig
+        })
+    });
+    let mut rigs = Vec::new();
+    for client in clients {
+        rigs.push(client.await.unwrap());
+    }
+    assert!(memory.requests.waits() > 0);
+    tokio::time::sleep(2 * MEMORY_REVIEW_INTERVAL).await;
+    assert!(rigs.iter().all(|rig| rig.connection.is_open()));
+    assert_eq!(memory.pools().map(|(_, pool)| pool.used()), [0; 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_frame_loses_its_memory_only_if_others_wait_for_it() {
+    let (memory, config) = small_budget();
+    let holder = begun_frame(&config, 2 * MIB).await;
+    tokio::time::sleep(3 * STALL_TIMEOUT).await;
+    let mut other = rig(config, 1 << 16);
+    echo(&mut other.peer, 1_000).await;
+    assert!(holder.connection.is_open());
+    echo(&mut other.peer, MIB).await;
+    assert!(!holder.connection.is_open());
+    assert_eq!(memory.requests.evictions(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unauthenticated_peers_take_no_memory_from_the_others() {
+    let (memory, mut config) = small_budget();
+    config.authenticates = true;
+    let _holder = begun_frame(&config, 3 * MIB).await;
+    until(|| memory.unauthenticated.is_exhausted()).await;
+    let mut known = rig(config, 1 << 16);
+    known.connection.set_identified();
+    echo(&mut known.peer, 2 * MIB).await;
+    assert_eq!(memory.pools().map(|(_, pool)| pool.waits()), [0; 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_output_is_taken_from_a_peer_that_stalls_but_not_from_a_slow_one() {
+    let (memory, config) = small_budget();
+    let [stalled, mut slow] = [(); 2].map(|()| rig(config.clone(), 1 << 16));
+    for rig in [&stalled, &slow] {
+        assert!(rig.connection.send_encoded(&vec![0; 3 * MIB]));
+    }
+    let connection = Arc::clone(&stalled.connection);
+    let turn = tokio::spawn(async move { connection.response_turn().await.is_some() });
+    assert!(slow.connection.try_response_turn().is_none());
+    let reads = async {
+        for _ in 0..48 {
+            slow.peer.read_exact(&mut [0; 1 << 16]).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert!(task.input.capacity() <= 2 * sent + 2 * READ_BUFFER_BUSY);
+    };
+    let ((), slow_turn) = tokio::join!(reads, slow.connection.response_turn());
+    assert!(slow_turn.is_some() && !turn.await.unwrap());
+    assert!(slow.connection.is_open() && !stalled.connection.is_open());
+    let responses = &memory.responses;
+    assert_eq!((responses.used(), responses.evictions()), (0, 1));
+}
+
+#[tokio::test]
+async fn bodies_that_are_not_copied_keep_their_place() {
+    let mut rig = rig(ServerConfig::default(), 1_000);
+    for opaque in 0..30 {
+        let frame = request(40, opaque, &[opaque as u8; 20_000]).to_frame();
+        let (head, body) = frame.split_at(frame.len() - 20_000);
+        if opaque % 3 == 0 {
+            rig.connection.send_with_body(head, body.to_vec().into());
+        } else {
+            rig.connection.send_encoded(&frame);
+        }
+        if opaque % 4 == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    for opaque in 0..30 {
+        let frame = read_frame(&mut rig.peer).await;
+        assert!(frame.opaque == opaque && frame.body[..] == [opaque as u8; 20_000]);
     }
 }
 
 #[tokio::test]
-async fn long_frames_in_arrival_share_one_bound() {
+async fn at_the_limit_a_connection_replaces_one_that_has_said_nothing() {
     let config = ServerConfig {
-        max_incomplete: 8 << 20,
+        max_connections: 2,
         ..ServerConfig::default()
     };
     let server = server(config, "127.0.0.1:0").await;
-    let mut held = Vec::new();
-    for _ in 0..20 {
-        let mut stream = TcpStream::connect(&server.address).await.unwrap();
-        let mut begun = (4u32 << 20).to_be_bytes().to_vec();
-        begun.resize(2 << 20, 0);
-        // The server may close the connection during the write.
-        let _ = stream.write_all(&begun).await;
-        held.push(stream);
-    }
-    // At most four frames of 2 MiB fit; the other connections are closed.
-    let closed = || server.service.closed.load(Ordering::Relaxed);
-    let refused = async {
-        while closed() < 16 {
-            tokio::task::yield_now().await;
-        }
+    let connect = async || TcpStream::connect(&server.address).await.unwrap();
+    let ask = async |stream: &mut TcpStream| {
+        let frame = request(ECHO, 1, b"").to_frame();
+        stream.write_all(&frame).await.unwrap();
+        assert_eq!(read_frame(stream).await.opaque, 1);
     };
-    tokio::time::timeout(Duration::from_secs(20), refused)
-        .await
-        .unwrap();
-    drop(held);
-    let mut fresh = TcpStream::connect(&server.address).await.unwrap();
-    let big = request(ECHO, 5, &vec![1; 3 << 20]).to_frame();
-    while closed() < 20 {
-        tokio::task::yield_now().await;
-    }
-    let (mut reader, mut writer) = fresh.split();
-    let (response, written) = tokio::join!(read_frame(&mut reader), writer.write_all(&big));
-    written.unwrap();
-    assert_eq!(response.body.len(), 3 << 20);
-    server.shutdown.cancel();
-    server.task.await.unwrap().unwrap();
+    let mut oldest = connect().await;
+    ask(&mut oldest).await;
+    let mut silent = connect().await;
+    ask(&mut connect().await).await;
+    assert_eq!(silent.read(&mut [0]).await.unwrap_or(0), 0);
+    ask(&mut oldest).await;
 }
 
 #[tokio::test]

@@ -1,0 +1,184 @@
+//! The memory budget: large messages for many consumers, and peers that hold memory.
+
+use std::sync::Arc;
+
+use ::memory::{MemoryPool, SMALL_BYTES};
+use harness::{RecordingClient, TestBroker, eventually, pull_request, request, send_request};
+use protocol::message::records;
+use protocol::{RemotingCommand, request_code as code, response_code};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+
+use crate::pops::pop;
+use crate::support::metric;
+
+const MESSAGE: usize = 2 << 20;
+
+/// A broker with 3 MiB for responses, and the topic T.
+async fn rig() -> TestBroker {
+    let rig = TestBroker::start_with(|config| {
+        config.memory_budget_bytes = 8 << 20;
+        config.mapped_file_size_commit_log = 32 << 20;
+    });
+    let rig = rig.await;
+    rig.admin.create_topic("T", 1).await;
+    rig
+}
+
+fn responses(rig: &TestBroker) -> &MemoryPool {
+    &rig.broker.state.node.memory.responses
+}
+
+async fn produce(rig: &TestBroker, body: &[u8]) {
+    let sent = rig.admin.send(send_request("T", 0, 1, "", body)).await;
+    assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
+}
+
+fn pull(group: &str, offset: i64) -> RemotingCommand {
+    pull_request(group, "T", 0, offset, "*", 60_000)
+}
+
+fn bodies(response: &RemotingCommand) -> Vec<Vec<u8>> {
+    assert_eq!(response.code, 0, "{:?}", response.remark);
+    let body = records(&response.body).map(|record| record.unwrap().body.to_vec());
+    body.collect()
+}
+
+/// A connection whose peer takes little until the test reads from it.
+async fn slow_peer(rig: &TestBroker) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(32 << 10).unwrap();
+    // With the large packets of loopback, the kernel takes a whole response at once.
+    socket2::SockRef::from(&socket).set_tcp_mss(1460).unwrap();
+    let address = rig.broker.state.node.listen_address();
+    socket.connect(address).await.unwrap()
+}
+
+async fn read_response(peer: &mut TcpStream) -> RemotingCommand {
+    let mut frame = vec![0; peer.read_u32().await.unwrap() as usize];
+    peer.read_exact(&mut frame).await.unwrap();
+    RemotingCommand::decode(&frame).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_of_one_large_message_share_it() {
+    const CONSUMERS: usize = 10;
+    let rig = rig().await;
+    let mut peers = Vec::new();
+    for number in 0..CONSUMERS {
+        let mut peer = slow_peer(&rig).await;
+        let frame = pull(&format!("G{number}"), 0).to_frame();
+        peer.write_all(&frame).await.unwrap();
+        peers.push(peer);
+    }
+    let held = &rig.broker.state.held;
+    eventually("all wait", async || held.len() == CONSUMERS).await;
+    produce(&rig, &vec![7; MESSAGE]).await;
+    for peer in &peers {
+        peer.readable().await.unwrap();
+    }
+    assert!(responses(&rig).used() < 2 * MESSAGE);
+    for peer in &mut peers {
+        assert!(bodies(&read_response(peer).await) == [vec![7; MESSAGE]]);
+    }
+    eventually("all is freed", async || responses(&rig).used() == 0).await;
+    assert_eq!(responses(&rig).waits(), 0);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_responses_of_one_connection_are_made_as_it_takes_them() {
+    const MESSAGES: u8 = 8;
+    let rig = rig().await;
+    let mut frames = Vec::new();
+    for number in 0..MESSAGES {
+        produce(&rig, &vec![number; MESSAGE]).await;
+        frames.extend(pull("G", number.into()).to_frame());
+    }
+    let mut peer = slow_peer(&rig).await;
+    peer.write_all(&frames).await.unwrap();
+    let mut got = Vec::new();
+    for _ in 0..MESSAGES {
+        let body = bodies(&read_response(&mut peer).await).remove(0);
+        assert!(body == vec![body[0]; MESSAGE]);
+        assert!(responses(&rig).used() < 2 * MESSAGE);
+        got.push(body[0]);
+    }
+    got.sort_unstable();
+    assert_eq!(got, Vec::from_iter(0..MESSAGES));
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn under_pressure_batches_are_small_and_large_messages_wait() {
+    const SMALL: usize = 32;
+    let rig = rig().await;
+    for _ in 0..SMALL {
+        produce(&rig, &[b'a'; SMALL_BYTES / 8]).await;
+    }
+    produce(&rig, &vec![b'b'; MESSAGE]).await;
+    assert_eq!(bodies(&rig.admin.send(pull("G", 0)).await).len(), SMALL);
+
+    let others = responses(&rig).charge(responses(&rig).limit());
+    assert_eq!(bodies(&rig.admin.send(pull("G", 0)).await).len(), 7);
+    let mut popped = 0;
+    while popped < SMALL {
+        let batch = pop(&rig.admin, "P", "32", "60000").await.len();
+        assert!((1..=8).contains(&batch), "{batch}");
+        popped += batch;
+    }
+    let client = Arc::new(rig.client());
+    let popping: Arc<RecordingClient> = Arc::clone(&client);
+    let pulled = tokio::spawn(async move { client.send(pull("G", SMALL as i64)).await });
+    let popped = tokio::spawn(async move { pop(&popping, "P", "32", "60000").await });
+    eventually("both wait", async || responses(&rig).waiting() == 2).await;
+    let (metrics, pool) = (rig.broker.metrics(), [r#"pool="responses""#]);
+    let value = |name| metric(&metrics, &format!("rocketmq_broker_memory_{name}"), &pool);
+    assert_eq!(value("budget_bytes"), Some(f64::from(3 << 20)));
+    assert!(value("used_bytes") >= value("budget_bytes"));
+    assert_eq!(value("waits_total"), Some(2.0));
+
+    drop(others);
+    assert!(bodies(&pulled.await.unwrap()) == [vec![b'b'; MESSAGE]]);
+    assert_eq!(popped.await.unwrap().len(), 1);
+    eventually("all is freed", async || responses(&rig).used() == 0).await;
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn administrators_are_served_when_clients_have_taken_all_they_can() {
+    let rig = rig().await;
+    let memory = &rig.broker.state.node.memory;
+    let taken = [
+        memory.requests.charge(memory.requests.limit()),
+        memory.responses.charge(memory.responses.limit()),
+        memory.reserve.charge(memory.reserve.limit() / 2),
+    ];
+    let fields = [("topic", "T"), ("queueId", "0"), ("timestamp", "0")];
+    let search = request(code::SEARCH_OFFSET_BY_TIMESTAMP, &fields);
+    let refused = rig.admin.send(search.clone()).await;
+    assert_eq!(refused.code, response_code::SYSTEM_BUSY);
+    produce(&rig, b"small").await;
+    let delete = [("topic", "T")];
+    rig.admin.ok(code::DELETE_TOPIC_IN_BROKER, &delete).await;
+    drop(taken);
+    assert_eq!(rig.admin.send(search).await.code, response_code::SUCCESS);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_by_key_returns_a_limited_number_of_bytes() {
+    let rig = TestBroker::start_with(|config| config.mapped_file_size_commit_log = 32 << 20).await;
+    for _ in 0..5 {
+        let send = send_request("T", 0, 1, "KEYS\u{1}k\u{2}", &vec![0; MESSAGE]);
+        assert_eq!(rig.admin.send(send).await.code, response_code::SUCCESS);
+    }
+    let fields = [("topic", "T"), ("key", "k"), ("maxNum", "32")];
+    let newest = eventually("the last message is in the index", async || {
+        let found = rig.admin.call(code::QUERY_MESSAGE, &fields).await;
+        let offsets = records(&found.body).map(|record| record.unwrap().queue_offset);
+        Some(offsets.collect::<Vec<_>>()).filter(|offsets| offsets.contains(&4))
+    });
+    assert_eq!(newest.await, [4, 3, 2]);
+    rig.stop().await;
+}

@@ -1,0 +1,166 @@
+//! The memory that a server spends on its peers: requests that arrive or wait, and responses that
+//! are not sent yet.
+//!
+//! A process has one [`MemoryBudget`] for all its ports. It is divided into [`MemoryPool`]s, so
+//! that no kind of work waits for memory that another kind holds: a response never waits for a
+//! request, and an administrator for neither. Buffers of up to [`SMALL_BYTES`] are not counted, so
+//! small messages pay nothing, and small requests are read under any pressure.
+
+#![warn(missing_docs)]
+
+pub mod allocator;
+pub mod cgroup;
+mod pool;
+mod shared;
+
+use std::time::Duration;
+
+pub use pool::{MemoryPool, MemoryReservation};
+pub use shared::SharedBuffers;
+
+/// A connection may have one buffer of this size in each direction without asking.
+pub const SMALL_BYTES: usize = 16 * 1024;
+/// Reservations above this size take turns, and leave room for the smaller ones. It is upstream's
+/// limit for the messages of one pull.
+pub const LARGE_BYTES: usize = 256 * 1024;
+
+/// While others wait for memory, a peer that holds some must transfer [`MIN_PROGRESS_BYTES`] in
+/// this time, or lose its connection. It outlasts the pauses of a client's garbage collector.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// See [`STALL_TIMEOUT`]. At this rate a stock client has long given up on a large message.
+pub const MIN_PROGRESS_BYTES: usize = 256 * 1024;
+
+/// The budget is the container's limit divided by this. The rest is for the newest part of the log,
+/// tables, replication, and the page cache, which counts towards the limit too.
+const LIMIT_PER_BUDGET: u64 = 4;
+/// With less, a pool would not hold one message of upstream's largest size.
+const MIN_BUDGET_BYTES: usize = 16 << 20;
+
+/// The pools of one process. Clones share them.
+#[derive(Clone, Debug)]
+pub struct MemoryBudget {
+    /// Requests that arrive, or wait for a thread: 3/8.
+    pub requests: MemoryPool,
+    /// Responses that their peers have not taken yet: 3/8.
+    pub responses: MemoryPool,
+    /// Requests that arrive from peers that have yet to authenticate: 1/8.
+    pub unauthenticated: MemoryPool,
+    /// Requests that wait for a thread while `requests` has no room: 1/8. Its second half is only
+    /// for administrators and other servers.
+    pub reserve: MemoryPool,
+}
+
+impl MemoryBudget {
+    /// A budget of this many bytes.
+    pub fn new(bytes: usize) -> Self {
+        let eighths = |count: usize| MemoryPool::new(bytes / 8 * count);
+        Self {
+            requests: eighths(3),
+            responses: eighths(3),
+            unauthenticated: eighths(1),
+            reserve: eighths(1),
+        }
+    }
+
+    /// A budget that never makes anybody wait, for connections to servers that the process chose.
+    pub fn unlimited() -> Self {
+        Self::new(usize::MAX / 2)
+    }
+
+    /// The budget of a process with this limit in bytes, see [`cgroup::memory_limit`].
+    pub fn within(limit: u64) -> Self {
+        let bytes = usize::try_from(limit / LIMIT_PER_BUDGET).unwrap_or(usize::MAX / 2);
+        Self::new(bytes.max(MIN_BUDGET_BYTES))
+    }
+
+    /// The pools with their names in metrics.
+    pub fn pools(&self) -> [(&'static str, &MemoryPool); 4] {
+        [
+            ("requests", &self.requests),
+            ("responses", &self.responses),
+            ("unauthenticated", &self.unauthenticated),
+            ("reserve", &self.reserve),
+        ]
+    }
+
+    /// Whether a pool was more than half full since the last call, and all are nearly empty now.
+    /// That is the time for [`allocator::trim`].
+    pub fn has_calmed_down(&self) -> bool {
+        let pools = self.pools().map(|(_, pool)| pool);
+        pools.iter().all(|pool| pool.used() <= pool.limit() / 8)
+            && pools.map(MemoryPool::take_was_busy).contains(&true)
+    }
+}
+
+/// Notices a peer that holds memory and transfers too little, see [`STALL_TIMEOUT`].
+#[derive(Debug, Default)]
+pub struct StallDetector {
+    /// Since when `bytes` are counted; `None` while the peer holds nothing.
+    since: Option<tokio::time::Instant>,
+    bytes: usize,
+}
+
+impl StallDetector {
+    /// Counts bytes that were sent or received.
+    #[inline]
+    pub fn transferred(&mut self, bytes: usize) {
+        self.bytes = self.bytes.wrapping_add(bytes);
+    }
+
+    /// Call it regularly. `holds`: there is memory that only the peer's progress frees.
+    pub fn is_stalled(&mut self, holds: bool, now: tokio::time::Instant) -> bool {
+        match self.since {
+            Some(since) if holds && self.bytes < MIN_PROGRESS_BYTES => since + STALL_TIMEOUT <= now,
+            _ => {
+                (self.since, self.bytes) = (holds.then_some(now), 0);
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_budget_is_a_quarter_of_the_limit() {
+        let total = |limit| {
+            let budget = MemoryBudget::within(limit);
+            budget
+                .pools()
+                .map(|(_, pool)| pool.limit())
+                .iter()
+                .sum::<usize>()
+        };
+        assert_eq!(
+            [32 << 20, 256 << 20, 4 << 30].map(total),
+            [16 << 20, 64 << 20, 1 << 30]
+        );
+    }
+
+    #[test]
+    fn the_end_of_a_burst_is_reported_once() {
+        let budget = MemoryBudget::new(8_000);
+        assert!(!budget.has_calmed_down());
+        let burst = budget.responses.charge(2_000);
+        assert!(!budget.has_calmed_down());
+        drop(burst);
+        assert!(budget.has_calmed_down());
+        assert!(!budget.has_calmed_down());
+    }
+
+    #[test]
+    fn a_trickle_is_no_progress() {
+        let start = tokio::time::Instant::now();
+        let at = |periods: u32| start + STALL_TIMEOUT * periods;
+        let mut peer = StallDetector::default();
+        assert!(!peer.is_stalled(true, at(0)));
+        peer.transferred(MIN_PROGRESS_BYTES);
+        assert!(!peer.is_stalled(true, at(1)));
+        peer.transferred(MIN_PROGRESS_BYTES - 1);
+        assert!(peer.is_stalled(true, at(2)));
+        assert!(!peer.is_stalled(false, at(3)));
+        assert!(!peer.is_stalled(true, at(4)));
+    }
+}

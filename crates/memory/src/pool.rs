@@ -1,0 +1,301 @@
+//! Counts bytes against a limit, and lets tasks wait for them.
+//!
+//! A semaphore would not do: output that exists already must be counted even beyond the limit, and
+//! a frame that is longer than the limit must still get its turn.
+//!
+//! Invariant: a task that waits holds only *spare* memory of the same pool, all spare memory is at
+//! most half of the pool, and any size is granted while at most half is used. So those that wait
+//! never block each other.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, Notify};
+
+use crate::LARGE_BYTES;
+
+/// A part of the [`crate::MemoryBudget`]. Clones share it. All sizes are in bytes.
+#[derive(Clone, Debug)]
+pub struct MemoryPool(Arc<MemoryPoolState>);
+
+#[derive(Debug, Default)]
+struct MemoryPoolState {
+    limit: usize,
+    used: AtomicUsize,
+    waiting: AtomicUsize,
+    /// The queue of those that wait. Only its holder listens to `freed`.
+    turn: Mutex<()>,
+    freed: Notify,
+    was_busy: AtomicBool,
+    waits: AtomicU64,
+    evictions: AtomicU64,
+}
+
+impl MemoryPool {
+    /// An empty pool.
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(MemoryPoolState {
+            limit,
+            ..MemoryPoolState::default()
+        }))
+    }
+
+    /// The size of the pool.
+    #[inline]
+    pub fn limit(&self) -> usize {
+        self.0.limit
+    }
+
+    /// The sum of all reservations.
+    #[inline]
+    pub fn used(&self) -> usize {
+        self.0.used.load(Relaxed)
+    }
+
+    /// Number of tasks in [`MemoryPool::reserve`].
+    #[inline]
+    pub fn waiting(&self) -> usize {
+        self.0.waiting.load(Relaxed)
+    }
+
+    /// How often a task had to wait.
+    pub fn waits(&self) -> u64 {
+        self.0.waits.load(Relaxed)
+    }
+
+    /// Number of calls of [`MemoryPool::count_eviction`].
+    pub fn evictions(&self) -> u64 {
+        self.0.evictions.load(Relaxed)
+    }
+
+    /// Counts a peer that was disconnected because it held memory of this pool.
+    pub fn count_eviction(&self) {
+        self.0.evictions.fetch_add(1, Relaxed);
+    }
+
+    /// Whether buffers may be kept only because that is faster.
+    #[inline]
+    pub fn has_spare(&self) -> bool {
+        self.used() <= self.limit() / 2 && self.waiting() == 0
+    }
+
+    /// Whether users should take as little as they can.
+    #[inline]
+    pub fn is_under_pressure(&self) -> bool {
+        self.used() > self.limit() / 4 * 3 || self.waiting() > 0
+    }
+
+    /// Whether those that hold memory keep others from working.
+    pub fn is_exhausted(&self) -> bool {
+        self.used() >= self.limit() || self.waiting() > 0
+    }
+
+    /// Counts memory that is in use already, even beyond the limit.
+    pub fn charge(&self, bytes: usize) -> MemoryReservation {
+        let mut reservation = self.granted(0);
+        reservation.resize(bytes);
+        reservation
+    }
+
+    /// Reserves memory that is only nice to have, within the first half of the pool.
+    pub fn try_reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
+        self.take(bytes, |used| {
+            used + bytes <= self.limit() / 2 && self.waiting() == 0
+        })
+    }
+
+    /// Reserves memory if there is room now. A large reservation does not pass those that wait.
+    pub fn try_reserve(&self, bytes: usize) -> Option<MemoryReservation> {
+        if bytes > LARGE_BYTES && self.waiting() > 0 {
+            return None;
+        }
+        self.take(bytes, |used| self.fits(used, bytes))
+    }
+
+    /// Waits for memory, in the order of the calls. The future must be polled when it is woken, or
+    /// dropped: all later ones wait for it.
+    pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
+        if let Some(reservation) = self.try_reserve(bytes) {
+            return reservation;
+        }
+        self.0.waits.fetch_add(1, Relaxed);
+        self.0.waiting.fetch_add(1, SeqCst);
+        let _counted = WaiterCountGuard(&self.0.waiting);
+        let _turn = self.0.turn.lock().await;
+        loop {
+            if let Some(reservation) = self.take(bytes, |used| self.fits(used, bytes)) {
+                return reservation;
+            }
+            // A release since the attempt has left a permit.
+            self.0.freed.notified().await;
+        }
+    }
+
+    fn fits(&self, used: usize, bytes: usize) -> bool {
+        let limit = self.limit();
+        let kept_for_small = if bytes > LARGE_BYTES { limit / 8 } else { 0 };
+        used <= limit / 2 || used + bytes <= limit - kept_for_small
+    }
+
+    fn take(&self, bytes: usize, fits: impl Fn(usize) -> bool) -> Option<MemoryReservation> {
+        let add = |used| fits(used).then(|| used + bytes);
+        let before = self.0.used.fetch_update(SeqCst, SeqCst, add).ok()?;
+        self.note_use(before + bytes);
+        Some(self.granted(bytes))
+    }
+
+    fn granted(&self, bytes: usize) -> MemoryReservation {
+        let pool = self.clone();
+        MemoryReservation { pool, bytes }
+    }
+
+    fn note_use(&self, used: usize) {
+        if used > self.limit() / 2 {
+            self.0.was_busy.store(true, Relaxed);
+        }
+    }
+
+    pub(crate) fn take_was_busy(&self) -> bool {
+        self.0.was_busy.swap(false, Relaxed)
+    }
+}
+
+struct WaiterCountGuard<'a>(&'a AtomicUsize);
+
+impl Drop for WaiterCountGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+/// Bytes of a [`MemoryPool`]. They are free again when this is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct MemoryReservation {
+    pool: MemoryPool,
+    bytes: usize,
+}
+
+impl MemoryReservation {
+    /// Its size.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The pool from which it is.
+    #[inline]
+    pub fn pool(&self) -> &MemoryPool {
+        &self.pool
+    }
+
+    /// Changes its size, even beyond the pool's limit.
+    pub fn resize(&mut self, bytes: usize) {
+        let state = &self.pool.0;
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > before {
+            let more = bytes - before;
+            self.pool
+                .note_use(state.used.fetch_add(more, SeqCst) + more);
+        } else if bytes < before {
+            state.used.fetch_sub(before - bytes, SeqCst);
+            if state.waiting.load(SeqCst) > 0 {
+                state.freed.notify_one();
+            }
+        }
+    }
+
+    /// Grows to at least `bytes` if the pool has room now. Returns whether it has this size.
+    #[must_use]
+    pub fn try_grow_to(&mut self, bytes: usize) -> bool {
+        if bytes > self.bytes {
+            let Some(mut more) = self.pool.try_reserve(bytes - self.bytes) else {
+                return false;
+            };
+            self.bytes += std::mem::take(&mut more.bytes);
+        }
+        true
+    }
+
+    /// Ties the reservation to a buffer: it ends with the last reference to these bytes.
+    pub fn attach(self, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+        Bytes::from_owner(ReservedBuffer {
+            buffer,
+            _memory: self,
+        })
+    }
+}
+
+impl Drop for MemoryReservation {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+struct ReservedBuffer<B> {
+    buffer: B,
+    _memory: MemoryReservation,
+}
+
+impl<B: AsRef<[u8]>> AsRef<[u8]> for ReservedBuffer<B> {
+    fn as_ref(&self) -> &[u8] {
+        self.buffer.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn large_reservations_take_turns_and_small_ones_pass_them() {
+        let pool = MemoryPool::new(8 * MIB);
+        let held = pool.try_reserve(6 * MIB).unwrap();
+        let mut first = Box::pin(pool.reserve(5 * MIB));
+        let mut second = Box::pin(pool.reserve(MIB));
+        assert!(first.as_mut().now_or_never().is_none());
+        assert!(second.as_mut().now_or_never().is_none(), "it would fit");
+        assert!(pool.is_exhausted() && pool.try_reserve(LARGE_BYTES).is_some());
+        drop(held);
+        assert!(second.as_mut().now_or_never().is_none());
+        let granted = [first, second].map(|wait| wait.now_or_never().unwrap());
+        assert_eq!((pool.used(), pool.waiting(), pool.waits()), (6 * MIB, 0, 2));
+        drop(granted);
+        assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn large_reservations_leave_room_for_small_ones() {
+        let pool = MemoryPool::new(8 * MIB);
+        let large: Vec<_> = std::iter::from_fn(|| pool.try_reserve(MIB)).collect();
+        let small: Vec<_> = std::iter::from_fn(|| pool.try_reserve(LARGE_BYTES)).collect();
+        assert_eq!((large.len(), small.len()), (7, 4));
+    }
+
+    #[test]
+    fn spare_memory_keeps_nobody_waiting() {
+        let pool = MemoryPool::new(8 * MIB);
+        let spare: Vec<_> = std::iter::from_fn(|| pool.try_reserve_spare(MIB)).collect();
+        assert_eq!(spare.len(), 4);
+        assert!(pool.reserve(16 * MIB).now_or_never().is_some());
+    }
+
+    #[test]
+    fn a_wait_that_is_given_up_lets_the_next_one_in() {
+        let pool = MemoryPool::new(8 * MIB);
+        let _held = pool.charge(6 * MIB);
+        let mut first = Box::pin(pool.reserve(5 * MIB));
+        let mut second = Box::pin(pool.reserve(MIB));
+        assert!(first.as_mut().now_or_never().is_none());
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(second.now_or_never().is_some());
+        assert_eq!(pool.waiting(), 0);
+    }
+}

@@ -1,0 +1,61 @@
+//! One copy of a large response for all peers that get it.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+/// The buffers that are being sent. It keeps none of them alive.
+///
+/// The key is only a hint: contents are compared, so a key that has come to mean other bytes does
+/// no harm.
+#[derive(Debug, Default)]
+pub struct SharedBuffers<K>(Mutex<HashMap<K, Weak<Bytes>>>);
+
+struct SharedBuffer(Arc<Bytes>);
+
+impl AsRef<[u8]> for SharedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl<K: Eq + Hash> SharedBuffers<K> {
+    /// The buffer under this key, if it is still in use and has this content.
+    pub fn find(&self, key: &K, content: &[u8]) -> Option<Bytes> {
+        let known = self.0.lock().get(key)?.upgrade()?;
+        (**known == *content).then(|| Bytes::from_owner(SharedBuffer(known)))
+    }
+
+    /// Offers a buffer to others for as long as the result or one of theirs lives.
+    pub fn insert(&self, key: K, buffer: Bytes) -> Bytes {
+        let buffer = Arc::new(buffer);
+        let mut known = self.0.lock();
+        if known.len() == known.capacity() {
+            known.retain(|_, buffer| buffer.strong_count() > 0);
+        }
+        known.insert(key, Arc::downgrade(&buffer));
+        Bytes::from_owner(SharedBuffer(buffer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryPool;
+
+    #[test]
+    fn equal_bytes_are_counted_once_until_their_last_use() {
+        let (pool, shared) = (MemoryPool::new(100), SharedBuffers::default());
+        let first = shared.insert(7, pool.charge(4).attach(*b"text"));
+        assert_eq!(shared.find(&7, b"next"), None);
+        let second = shared.find(&7, b"text").unwrap();
+        assert_eq!(second.as_ptr(), first.as_ptr());
+        drop(first);
+        assert_eq!(pool.used(), 4);
+        drop(second);
+        assert_eq!((pool.used(), shared.find(&7, b"text")), (0, None));
+    }
+}
