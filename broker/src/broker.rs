@@ -42,6 +42,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::acting_master::ActingMaster;
+use crate::authorization::{Authorizer, watch_accounts};
 use crate::context::BrokerServices;
 use crate::dledger::metadata::{self, ReplicatedMetadata};
 use crate::dledger::service::DLedgerHandle;
@@ -50,7 +51,7 @@ use crate::http::HealthProbeState;
 use crate::master_services::MasterOnlyServices;
 use crate::messaging::compaction::CompactionService;
 use crate::messaging::{group_commit, pull, transaction_check};
-use crate::processor::{self, Authorizer, RequestDispatcher};
+use crate::processor::{self, RequestDispatcher};
 use crate::state_log::StateLogService;
 use crate::{dledger, gateway, registration};
 
@@ -293,25 +294,11 @@ impl Broker {
         }
         self.spawn(Arc::clone(&state.node.tls).watch(self.stop.clone()));
         if let Some(acl) = &state.node.acl {
-            self.spawn(processor::watch_accounts(
-                Arc::clone(acl),
-                self.stop.clone(),
-            ));
+            self.spawn(watch_accounts(Arc::clone(acl), self.stop.clone()));
         }
         for (listener, is_outside) in listeners.grpc {
-            let dispatcher = RequestDispatcher {
-                context: Arc::clone(&self.context),
-                authorizer: Authorizer::of(state),
-                vip_channel: false,
-                in_process: true,
-            };
-            let stop = self.stop.clone();
-            self.spawn(gateway::serve(
-                Arc::new(dispatcher),
-                listener,
-                is_outside,
-                stop,
-            ));
+            let (state, stop) = (Arc::clone(state), self.stop.clone());
+            self.spawn(gateway::serve(state, listener, is_outside, stop));
         }
     }
 
@@ -385,7 +372,6 @@ impl Broker {
             context: Arc::clone(&self.context),
             authorizer,
             vip_channel: fast,
-            in_process: false,
         });
         let stop = self.stop.clone();
         self.spawn(async move {

@@ -5,6 +5,7 @@
 //! wait for the disk are in [`broker_core::ack`], and pulls that wait for messages in
 //! [`broker_core::longpolling`]. Nothing on a connection's task blocks.
 
+mod authorization;
 pub mod broker;
 pub mod cli;
 mod context;

@@ -44,12 +44,32 @@ impl RequestError {
         Self::new(response_code::SYSTEM_ERROR, remark)
     }
 
+    /// Turns the response of another broker into an error, unless it is a success.
+    pub(crate) fn check(response: RemotingCommand) -> Result<RemotingCommand, Self> {
+        if response.is_success() {
+            Ok(response)
+        } else {
+            Err(Self::new(
+                response.code,
+                response.remark.unwrap_or_default(),
+            ))
+        }
+    }
+
     pub(crate) fn topic_absent(topic: &str) -> Self {
         Self::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{topic}] not exist"),
         )
     }
+}
+
+/// The refusal if too many requests wait for a thread or for memory.
+pub(crate) fn busy() -> RequestError {
+    RequestError::new(
+        response_code::SYSTEM_BUSY,
+        "[OVERLOAD]system busy, start flow control for a while",
+    )
 }
 
 impl From<RequestError> for RemotingCommand {

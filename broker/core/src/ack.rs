@@ -103,7 +103,10 @@ impl PartialEq for SendAckNotifier {
 impl Eq for SendAckNotifier {}
 
 impl SendAckNotifier {
-    fn tell(&self, code: i32, remark: Option<&str>) {
+    /// Wakes the task with this response code.
+    pub fn tell(&self, code: i32, remark: Option<&str>) {
+        let remark =
+            remark.or((code == response_code::SYSTEM_ERROR).then_some(COMMIT_UNKNOWN_REMARK));
         let _ = self.outcome.set((code, remark.map(str::to_owned)));
         self.told.notify_one();
     }
@@ -146,6 +149,30 @@ pub struct SendAck {
     pub era: u64,
 }
 
+impl SendAck {
+    /// For a task that waits for the records up to `end`, which it has appended in this era.
+    pub fn told(
+        told: Arc<SendAckNotifier>,
+        (end, era): (u64, u64),
+        bytes: usize,
+        started: Instant,
+    ) -> Self {
+        Self {
+            opaque: 0,
+            serialize_type: SerializeType::Json,
+            code: response_code::SUCCESS,
+            queue_id: 0,
+            queue_offset: 0,
+            phy_offset: 0,
+            said: SendAckPayload::Told(told),
+            end,
+            bytes,
+            started,
+            era,
+        }
+    }
+}
+
 /// The response to a send, and the level for which it must wait.
 #[derive(Debug)]
 pub struct PendingSendAck {
@@ -157,8 +184,15 @@ pub struct PendingSendAck {
 
 #[derive(Debug)]
 struct QueuedSendAck {
-    connection: Arc<Connection>,
+    /// `None` if a task waits, see [`SendAckPayload::Told`].
+    connection: Option<Arc<Connection>>,
     answer: SendAck,
+}
+
+impl QueuedSendAck {
+    fn connection_id(&self) -> Option<u64> {
+        self.connection.as_deref().map(Connection::id)
+    }
 }
 
 /// Writes responses to sends. It has the parts that are equal in all of them.
@@ -343,17 +377,37 @@ impl PendingSendAckTable {
         answer: SendAck,
         reached: impl Fn() -> u64,
     ) -> Option<SendAck> {
+        let bytes = answer.bytes;
+        connection.begin_waiting(bytes);
+        let back = self.enqueue(level, Some(Arc::clone(connection)), answer, reached)?;
+        connection.end_waiting(bytes);
+        Some(back)
+    }
+
+    /// The same for a [`SendAck::told`].
+    pub fn wait_detached(
+        &self,
+        level: SendAckLevel,
+        answer: SendAck,
+        reached: impl Fn() -> u64,
+    ) -> Option<SendAck> {
+        self.enqueue(level, None, answer, reached)
+    }
+
+    fn enqueue(
+        &self,
+        level: SendAckLevel,
+        connection: Option<Arc<Connection>>,
+        answer: SendAck,
+        reached: impl Fn() -> u64,
+    ) -> Option<SendAck> {
         if SendAckLevel::REPLICATED.contains(&level) {
             self.replicates.store(true, Ordering::SeqCst);
         }
         let (end, bytes, era) = (answer.end, answer.bytes, answer.era);
-        let waiting = QueuedSendAck {
-            connection: Arc::clone(connection),
-            answer,
-        };
+        let waiting = QueuedSendAck { connection, answer };
         // This is counted first, because another thread may send the response at any time.
         self.bytes.fetch_add(count(bytes), Ordering::Relaxed);
-        connection.begin_waiting(bytes);
         let current = || {
             if self.epoch() == era {
                 reached()
@@ -363,7 +417,6 @@ impl PendingSendAckTable {
         };
         let back = self.queue(level).wait(end, waiting, current)?;
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
-        connection.end_waiting(bytes);
         Some(self.check_epoch(back.answer))
     }
 
@@ -500,14 +553,12 @@ impl PendingSendAckTable {
     fn give(&self, mut done: Vec<QueuedSendAck>, failure: Option<(i32, &str)>) {
         let bytes: usize = done.iter().map(|w| w.answer.bytes).sum();
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
-        done.sort_by_key(|w| w.connection.id());
+        done.sort_by_key(QueuedSendAck::connection_id);
         let writer = self.writer();
         let mut out = BytesMut::new();
         let mut ids = String::new();
-        for group in done.chunk_by(|a, b| a.connection.id() == b.connection.id()) {
+        for group in done.chunk_by(|a, b| a.connection_id() == b.connection_id()) {
             out.clear();
-            let bytes = group.iter().map(|w| w.answer.bytes).sum();
-            group[0].connection.end_waiting(bytes);
             for waiting in group {
                 let (code, remark) = failure
                     .map_or((waiting.answer.code, None), |(code, remark)| {
@@ -518,7 +569,10 @@ impl PendingSendAckTable {
                     .put_latency
                     .record(waiting.answer.started.elapsed());
             }
-            group[0].connection.send_encoded(&out);
+            if let Some(connection) = &group[0].connection {
+                connection.end_waiting(group.iter().map(|w| w.answer.bytes).sum());
+                connection.send_encoded(&out);
+            }
         }
     }
 

@@ -19,7 +19,13 @@ pub fn request(bytes: &[u8]) {
         for name in ["x-mq-client-id", "authorization", "grpc-timeout"] {
             headers.insert(name, value.clone());
         }
-        let _ = GrpcCallContext::new(&headers, SocketAddr::from((Ipv4Addr::LOCALHOST, 1)));
+        let call = GrpcCallContext::new(headers, SocketAddr::from((Ipv4Addr::LOCALHOST, 1)).into());
+        let _ = (
+            call.client_id(),
+            call.access_key(),
+            call.signature(),
+            call.timeout(),
+        );
     }
     match method % 12 {
         0 => message::<QueryRouteRequest>(bytes),

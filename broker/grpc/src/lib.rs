@@ -14,5 +14,7 @@ mod service;
 mod wire;
 
 pub use server::{GrpcServerLimits, serve};
-pub use service::{GrpcCallContext, GrpcRequestSignature, MessagingService};
-pub use wire::{GrpcError, GrpcRequestStream, TelemetryCommandStream};
+pub use service::{GrpcCallContext, GrpcConnectionRef, MessagingService};
+pub use wire::{
+    GrpcError, GrpcRequestStream, GrpcResponseChunk, GrpcResponseChunks, TelemetryCommandStream,
+};

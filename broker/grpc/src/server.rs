@@ -127,8 +127,9 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     service: Arc<S>,
     end: ShutdownSignal,
 ) {
+    let shared_peer = Arc::new(peer);
     let response = service_fn(move |request| {
-        let service = Arc::clone(&service);
+        let (service, peer) = (Arc::clone(&service), Arc::clone(&shared_peer));
         async move {
             let response = handle_call(service, peer, limits, request).await;
             Ok::<_, Infallible>(
@@ -176,21 +177,36 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
 /// Serves one call.
 async fn handle_call<S: MessagingService>(
     service: Arc<S>,
-    peer: SocketAddr,
+    peer: Arc<SocketAddr>,
     limits: GrpcServerLimits,
     request: hyper::Request<Incoming>,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();
     let messages = GrpcRequestStream::new(body, limits.request_bytes);
-    let from = GrpcCallContext::new(&head.headers, peer);
     let path = head.uri.path();
-    /// One row for each method with one response.
+    let method = path.strip_prefix(SERVICE).unwrap_or_default();
+    let from = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
+        Ok(from) => from,
+        Err(status) if method == "Telemetry" => {
+            return Err(GrpcError::invalid_argument(status.message));
+        }
+        Err(status) => {
+            messages.discard().await;
+            return Ok(GrpcResponseBody::status(status));
+        }
+    };
+    /// One row for each method with one response. All but the most frequent are boxed, because each
+    /// call allocates and moves the state of the largest.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
-            match path.strip_prefix(SERVICE).unwrap_or_default() {
-                $($name => GrpcResponseBody::from_messages([service.$method(from, messages.single().await?).await]),)*
-                "ReceiveMessage" => GrpcResponseBody::from_messages(service.receive_message(from, messages.single().await?).await),
-                "Telemetry" => GrpcResponseBody::commands(service.telemetry(from, messages).await?),
+            match method {
+                "SendMessage" => GrpcResponseBody::single(&service.send_message(from, messages.single().await?).await),
+                $($name => GrpcResponseBody::single(&Box::pin(service.$method(from, messages.single().await?)).await),)*
+                "ReceiveMessage" => {
+                    let received = Box::pin(service.receive_message(from, messages.single().await?)).await;
+                    received.map_or_else(GrpcResponseBody::status, GrpcResponseBody::chunks)
+                }
+                "Telemetry" => GrpcResponseBody::commands(Box::pin(service.telemetry(from, messages)).await?),
                 _ => return Err(GrpcError::unimplemented(format!("{path} is not served"))),
             }
         };
@@ -200,7 +216,6 @@ async fn handle_call<S: MessagingService>(
         "QueryAssignment" query_assignment,
         "Heartbeat" heartbeat,
         "NotifyClientTermination" notify_client_termination,
-        "SendMessage" send_message,
         "AckMessage" ack_message,
         "ChangeInvisibleDuration" change_invisible_duration,
         "ForwardMessageToDeadLetterQueue" forward_to_dead_letter_queue,

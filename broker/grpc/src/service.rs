@@ -1,82 +1,100 @@
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hyper::HeaderMap;
+use hyper::header::{AUTHORIZATION, HeaderName};
 
 use crate::message::*;
-use crate::wire::{GrpcError, GrpcRequestStream, TelemetryCommandStream};
+use crate::wire::{GrpcError, GrpcRequestStream, GrpcResponseChunks, TelemetryCommandStream};
 
-/// Who sends a request.
-#[derive(Clone, Debug)]
+static CLIENT_ID: HeaderName = HeaderName::from_static("x-mq-client-id");
+
+/// The headers of a call, and its connection. A header that is missing reads as empty.
+#[derive(Debug)]
 pub struct GrpcCallContext {
-    /// Identifies the client. It is the same in all its requests, on any connection; empty if the
-    /// client has sent none.
-    pub client_id: String,
-    /// The name of its language.
-    pub language: String,
-    /// The client's version, for example `5.2.2`.
-    pub version: String,
-    /// Its address.
-    pub peer: SocketAddr,
-    /// With which account it has signed the request, if it has.
-    pub signed: GrpcRequestSignature,
-    /// The time after which it no longer waits for a response.
-    pub timeout: Option<Duration>,
+    headers: HeaderMap,
+    peer: Arc<SocketAddr>,
 }
 
 impl GrpcCallContext {
-    pub(crate) fn new(headers: &HeaderMap, peer: SocketAddr) -> Self {
-        let text = |name| {
-            headers
-                .get(name)
-                .and_then(|value| value.to_str().ok())
-                .unwrap_or_default()
-                .to_owned()
-        };
-        Self {
-            client_id: text("x-mq-client-id"),
-            language: text("x-mq-language"),
-            version: text("x-mq-client-version"),
-            peer,
-            signed: GrpcRequestSignature::new(&text("authorization"), text("x-mq-date-time")),
-            timeout: parse_grpc_timeout(&text("grpc-timeout")),
+    /// The connection's task keeps `peer` for as long as it runs.
+    pub(crate) fn new(headers: HeaderMap, peer: Arc<SocketAddr>) -> Self {
+        Self { headers, peer }
+    }
+
+    fn text(&self, name: impl hyper::header::AsHeaderName) -> &str {
+        let value = self.headers.get(name).and_then(|value| value.to_str().ok());
+        value.unwrap_or_default()
+    }
+
+    /// Identifies the client. It is the same in all its requests, on any connection.
+    pub fn client_id(&self) -> &str {
+        self.text(&CLIENT_ID)
+    }
+
+    /// The name of the client's language.
+    pub fn language(&self) -> &str {
+        self.text("x-mq-language")
+    }
+
+    /// The client's version, for example `5.2.2`.
+    pub fn version(&self) -> &str {
+        self.text("x-mq-client-version")
+    }
+
+    /// The client's address.
+    pub fn peer(&self) -> SocketAddr {
+        *self.peer
+    }
+
+    /// Makes `known` refer to this call's connection.
+    pub fn note_connection(&self, known: &mut GrpcConnectionRef) {
+        if known.0.as_ptr() != Arc::as_ptr(&self.peer) {
+            known.0 = Arc::downgrade(&self.peer);
         }
+    }
+
+    /// The time after which the client no longer waits for a response.
+    pub fn timeout(&self) -> Option<Duration> {
+        parse_grpc_timeout(self.text("grpc-timeout"))
+    }
+
+    /// The account with which the client says that it has signed the request.
+    pub fn access_key(&self) -> &str {
+        let credential = self.authorization("Credential");
+        credential.split('/').next().unwrap_or_default()
+    }
+
+    /// The text that was signed, and its HMAC-SHA1 with the secret of the account.
+    pub fn signature(&self) -> (&str, Vec<u8>) {
+        let signature = decode_hex(self.authorization("Signature"));
+        (self.text("x-mq-date-time"), signature.unwrap_or_default())
+    }
+
+    /// A field of `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region,
+    /// SignedHeaders=x-mq-date-time, Signature=0A`.
+    fn authorization(&self, name: &str) -> &str {
+        let Some((_, fields)) = self.text(AUTHORIZATION).split_once(' ') else {
+            return "";
+        };
+        let mut fields = fields
+            .split(',')
+            .filter_map(|field| field.trim().split_once('='));
+        fields
+            .find(|(key, _)| *key == name)
+            .map_or("", |(_, value)| value)
     }
 }
 
-/// The signature of a request: HMAC-SHA1 with the secret of the account over the text of the header
-/// `x-mq-date-time`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GrpcRequestSignature {
-    /// The name of the account; empty if the request is not signed.
-    pub access_key: String,
-    /// What was signed.
-    pub text: String,
-    /// The signature.
-    pub signature: Vec<u8>,
-}
+/// Refers to a connection without keeping it. The default refers to one that has ended.
+#[derive(Debug, Default)]
+pub struct GrpcConnectionRef(Weak<SocketAddr>);
 
-impl GrpcRequestSignature {
-    /// Parses `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region,
-    /// SignedHeaders=x-mq-date-time, Signature=0A`.
-    fn new(authorization: &str, text: String) -> Self {
-        let fields = authorization
-            .split_once(' ')
-            .map_or("", |(_, fields)| fields);
-        let field = |name: &str| {
-            fields
-                .split(',')
-                .filter_map(|field| field.trim().split_once('='))
-                .find_map(|(key, value)| (key == name).then_some(value))
-        };
-        let credential = field("Credential").unwrap_or_default();
-        let access_key = credential.split('/').next().unwrap_or_default();
-        Self {
-            access_key: access_key.to_owned(),
-            signature: decode_hex(field("Signature").unwrap_or_default()).unwrap_or_default(),
-            text,
-        }
+impl GrpcConnectionRef {
+    /// Whether the connection, or one of its calls, still exists.
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
     }
 }
 
@@ -111,20 +129,26 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
 /// What a broker does for clients. Errors are part of the responses.
 #[rustfmt::skip]
 pub trait MessagingService: Send + Sync + 'static {
-    fn query_route(&self, from: GrpcCallContext, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
-    fn query_assignment(&self, from: GrpcCallContext, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
-    fn heartbeat(&self, from: GrpcCallContext, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
-    fn notify_client_termination(&self, from: GrpcCallContext, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
-    fn send_message(&self, from: GrpcCallContext, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
-    fn receive_message(self: Arc<Self>, from: GrpcCallContext, request: ReceiveMessageRequest) -> impl Future<Output = Vec<ReceiveMessageResponse>> + Send;
-    fn ack_message(&self, from: GrpcCallContext, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
-    fn change_invisible_duration(&self, from: GrpcCallContext, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
-    fn forward_to_dead_letter_queue(&self, from: GrpcCallContext, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
-    fn end_transaction(&self, from: GrpcCallContext, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
-    fn recall_message(&self, from: GrpcCallContext, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
+    /// The authenticated sender of a call.
+    type Caller: Send;
+
+    /// Checks who makes a call, before its request is kept in memory.
+    fn authenticate(&self, call: GrpcCallContext) -> Result<Self::Caller, Status>;
+    fn query_route(&self, from: Self::Caller, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
+    fn query_assignment(&self, from: Self::Caller, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
+    fn heartbeat(&self, from: Self::Caller, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
+    fn notify_client_termination(&self, from: Self::Caller, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
+    fn send_message(&self, from: Self::Caller, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
+    /// The chunks have [`ReceiveMessageResponse`]s. Each is made when the one before has been passed on.
+    fn receive_message(&self, from: Self::Caller, request: ReceiveMessageRequest) -> impl Future<Output = Result<GrpcResponseChunks, Status>> + Send;
+    fn ack_message(&self, from: Self::Caller, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
+    fn change_invisible_duration(&self, from: Self::Caller, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
+    fn forward_to_dead_letter_queue(&self, from: Self::Caller, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
+    fn end_transaction(&self, from: Self::Caller, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
+    fn recall_message(&self, from: Self::Caller, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
     /// The stream over which a client reports its settings, and gets commands. The client waits for
     /// the response to its first settings before it does anything else.
-    fn telemetry(self: Arc<Self>, from: GrpcCallContext, reports: GrpcRequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
+    fn telemetry(self: Arc<Self>, from: Self::Caller, reports: GrpcRequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
 }
 
 #[cfg(test)]
@@ -133,28 +157,23 @@ mod tests {
 
     #[test]
     fn the_account_and_the_signature_are_found() {
-        let date = || "20261223T120000Z".to_owned();
+        let read = |authorization: &'static str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(AUTHORIZATION, authorization.parse().unwrap());
+            headers.insert("x-mq-date-time", "20261223T120000Z".parse().unwrap());
+            let call = GrpcCallContext::new(headers, Arc::new(([127, 0, 0, 1], 1).into()));
+            assert_eq!(call.signature().0, "20261223T120000Z");
+            (call.access_key().to_owned(), call.signature().1)
+        };
         let text = "MQv2-HMAC-SHA1 Credential=key/region/service, SignedHeaders=x-mq-date-time, Signature=0aFF";
-        let signed = GrpcRequestSignature::new(text, date());
-        assert_eq!(
-            (&*signed.access_key, &*signed.signature),
-            ("key", &[10, 255][..])
-        );
+        assert_eq!(read(text), ("key".to_owned(), vec![10, 255]));
         for unsigned in [
             "",
             "MQv2-HMAC-SHA1",
             "MQv2-HMAC-SHA1 Credential=, SignedHeaders=x-mq-date-time, Signature=abc",
             "Basic Signature=zz",
         ] {
-            let expected = GrpcRequestSignature {
-                text: date(),
-                ..GrpcRequestSignature::default()
-            };
-            assert_eq!(
-                GrpcRequestSignature::new(unsigned, date()),
-                expected,
-                "{unsigned}"
-            );
+            assert_eq!(read(unsigned), Default::default(), "{unsigned}");
         }
     }
 

@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use prost::Message;
 
-use crate::message::TelemetryCommand;
+use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 
 /// Commands for a client.
 pub type TelemetryCommandStream =
@@ -23,7 +23,7 @@ pub type TelemetryCommandStream =
 /// Length of the part in front of a message.
 const PREFIX: usize = 5;
 /// Further messages are encoded only after so many bytes have been passed on.
-const CHUNK: usize = 32 * 1024;
+const CHUNK: usize = 64 * 1024;
 
 /// Why a call has failed as a whole. Most errors are in responses instead, see [`crate::code`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +111,17 @@ impl GrpcRequestStream {
         }
     }
 
+    /// Reads the request without keeping it. Some clients would take a response that comes before
+    /// its end for a failure of the connection.
+    pub(crate) async fn discard(mut self) {
+        let mut left = self.most;
+        while let Some(Ok(frame)) = self.body.frame().await
+            && let Some(rest) = left.checked_sub(frame.data_ref().map_or(0, Bytes::len))
+        {
+            left = rest;
+        }
+    }
+
     /// The message of a request that has exactly one.
     pub(crate) async fn single<M: Message + Default>(mut self) -> Result<M, GrpcError> {
         let message = self.next().await?;
@@ -147,16 +158,39 @@ fn put(message: &impl Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(PREFIX + length);
     out.put_u8(0);
-    // No response is longer than the messages of one pop.
+    // No response is longer than one stored message.
     out.put_u32(length as u32);
-    // There is enough room, so this cannot fail.
-    let _ = message.encode(out);
+    message.encode_raw(out);
+}
+
+/// Encoded messages of a response that are passed on together.
+#[derive(Debug, Default)]
+pub struct GrpcResponseChunk(BytesMut);
+
+/// The chunks of a response.
+pub type GrpcResponseChunks = Box<dyn Iterator<Item = GrpcResponseChunk> + Send>;
+
+impl GrpcResponseChunk {
+    /// For a response of which about so many bytes are left.
+    pub fn for_remaining(bytes: usize) -> Self {
+        Self(BytesMut::with_capacity(bytes.min(CHUNK + CHUNK / 8)))
+    }
+
+    /// Appends a message.
+    pub fn push(&mut self, message: &impl Message) {
+        put(message, &mut self.0);
+    }
+
+    /// Whether further messages belong in the next chunk.
+    pub fn is_full(&self) -> bool {
+        self.0.len() >= CHUNK
+    }
 }
 
 /// The body of a response.
 pub(crate) enum GrpcResponseBody {
-    /// Messages that are known, in parts.
-    Known(Box<dyn Iterator<Item = Bytes> + Send>),
+    Single(Option<Bytes>),
+    Chunks(GrpcResponseChunks),
     Commands(TelemetryCommandStream),
     Ended,
 }
@@ -164,23 +198,20 @@ pub(crate) enum GrpcResponseBody {
 pub(crate) type GrpcHttpResponse = hyper::Response<GrpcResponseBody>;
 
 impl GrpcResponseBody {
-    pub(crate) fn from_messages<M, I>(messages: I) -> GrpcHttpResponse
-    where
-        M: Message,
-        I: IntoIterator<Item = M>,
-        I::IntoIter: Send + 'static,
-    {
-        let mut messages = messages.into_iter();
-        let parts = std::iter::from_fn(move || {
-            let mut part = BytesMut::new();
-            while part.len() < CHUNK
-                && let Some(message) = messages.next()
-            {
-                put(&message, &mut part);
-            }
-            (!part.is_empty()).then(|| part.freeze())
-        });
-        Self::Known(Box::new(parts)).response()
+    pub(crate) fn single(message: &impl Message) -> GrpcHttpResponse {
+        let mut bytes = BytesMut::new();
+        put(message, &mut bytes);
+        Self::Single(Some(bytes.freeze())).response()
+    }
+
+    /// A response of any method that has only its status, which is the first field of them all.
+    pub(crate) fn status(status: Status) -> GrpcHttpResponse {
+        let status = Some(status);
+        Self::single(&HeartbeatResponse { status })
+    }
+
+    pub(crate) fn chunks(chunks: GrpcResponseChunks) -> GrpcHttpResponse {
+        Self::Chunks(chunks).response()
     }
 
     pub(crate) fn commands(commands: TelemetryCommandStream) -> GrpcHttpResponse {
@@ -211,7 +242,8 @@ impl Body for GrpcResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let mut trailers = HeaderMap::new();
         let next = match &mut *self {
-            Self::Known(parts) => parts.next(),
+            Self::Single(message) => message.take(),
+            Self::Chunks(chunks) => chunks.next().map(|chunk| chunk.0.freeze()),
             Self::Commands(commands) => match ready!(commands.poll_next_unpin(cx)) {
                 Some(Ok(command)) => {
                     let mut part = BytesMut::new();
@@ -246,7 +278,6 @@ impl Body for GrpcResponseBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::Status;
 
     #[test]
     fn a_message_is_taken_when_it_is_complete() {

@@ -1,45 +1,31 @@
-//! Translates messages, codes and handles between gRPC and remoting. Everything here is a function
-//! over data.
+//! Translates sent messages, codes and ids from gRPC to the broker's forms. Everything here is a
+//! function over data.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::io::Read;
 
-use broker_core::pop::handle::ReceiptHandle;
-use broker_core::pop::queue::PopBatchId;
-use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use grpc::code;
-use grpc::message::{
-    self, Digest, Message, RecoverOrphanedTransactionCommand, Resource, Status, SystemProperties,
-    TelemetryCommand, Timestamp, digest, encoding, message_type,
-};
-use md5::Digest as _;
-use protocol::compression::decompress;
-use protocol::header::{CheckTransactionStateRequestHeader, PopMessageResponseHeader};
-use protocol::message::{
-    MessageId, MessageRecordView, java_string_hash, properties, property, push_property, records,
-    sys_flag,
-};
-use protocol::{RemotingCommand, response_code};
+use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
+use protocol::message::{java_string_hash, property, push_property};
+use protocol::response_code;
+
+use crate::request_error::RequestError;
 
 /// Limits for the properties of users, as in upstream.
 const MAX_PROPERTIES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 16 * 1024;
 /// A message group must be shorter than this.
 const MAX_GROUP_BYTES: usize = 64;
-/// Limit of a decompressed body. No client sends a longer one.
-const MAX_BODY: u64 = 64 << 20;
 
-const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
-const BORN_HOST: &str = "__BORNHOST";
+pub(super) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
+pub(super) const BORN_HOST: &str = "__BORNHOST";
 const BORN_TIMESTAMP: &str = "BORN_TIMESTAMP";
-const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
+pub(super) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
 
 /// Properties that users cannot set and do not get, in addition to those with their own fields.
-const RESERVED: &[&str] = &[
+pub(super) const RESERVED: &[&str] = &[
     property::KEYS,
     property::TAGS,
     property::WAIT,
@@ -104,7 +90,6 @@ const RESERVED: &[&str] = &[
 #[derive(Debug)]
 pub(super) struct ValidatedGrpcMessage {
     pub(super) message_id: String,
-    pub(super) properties: String,
     /// Never compressed, because some clients cannot read compressed bodies.
     pub(super) body: Bytes,
     pub(super) born_timestamp: i64,
@@ -113,14 +98,25 @@ pub(super) struct ValidatedGrpcMessage {
     pub(super) group: Option<String>,
 }
 
-/// Checks a message in the same order as upstream. `most` is the limit for its body.
+/// Checks a message in the same order as upstream. `most` is the limit for its body. Its properties
+/// replace the content of `text`.
 pub(super) fn validate_message(
     topic: &str,
     message: Message,
     most: usize,
+    text: &mut Vec<u8>,
 ) -> Result<ValidatedGrpcMessage, Status> {
     let refuse = |code, text: &str| Err(Status::new(code, text));
-    let system = message.system_properties.unwrap_or_default();
+    let mut system = message.system_properties.unwrap_or_default();
+    // Go's client sends what the application has set, also if that is empty.
+    for optional in [
+        &mut system.tag,
+        &mut system.message_group,
+        &mut system.lite_topic,
+    ] {
+        optional.take_if(|text| text.is_empty());
+    }
+    system.keys.retain(|key| !key.is_empty());
     if message.body.is_empty() {
         return refuse(code::MESSAGE_BODY_EMPTY, "the body of the message is empty");
     }
@@ -154,7 +150,6 @@ pub(super) fn validate_message(
             ),
         );
     }
-    let is_controlled = |text: &str| text.chars().any(char::is_control);
     for (name, value) in users {
         if name.is_empty()
             || RESERVED.contains(&&**name)
@@ -212,48 +207,65 @@ pub(super) fn validate_message(
     if system.priority.is_some_and(|priority| priority < 0) {
         return refuse(code::BAD_REQUEST, "a priority may not be negative");
     }
-    let mut text = Vec::new();
+    text.clear();
     for (name, value) in users {
-        push_property(&mut text, name, value.as_bytes());
+        push_property(text, name, value.as_bytes());
     }
     let is_half = kind == message_type::TRANSACTION;
     let immunity = system.orphaned_transaction_recovery_duration;
     let immunity = immunity.map(|time| time.seconds).filter(|time| *time > 0);
     let born = system.born_timestamp.as_ref().map(Timestamp::millis);
-    let number = |value: Option<i64>| value.map(|value| value.to_string());
+    let is_clean = |value: &str| !is_controlled(value);
     for (name, value) in [
-        (property::UNIQ_KEY, Some(system.message_id.clone())),
-        (property::TAGS, system.tag),
-        (property::KEYS, Some(system.keys.join(" "))),
-        (property::TRAN_MSG, is_half.then(|| "true".to_owned())),
+        (property::UNIQ_KEY, Some(&*system.message_id)),
+        (property::TAGS, system.tag.as_deref()),
+        (property::KEYS, Some(&*system.keys.join(" "))),
+        (property::TRAN_MSG, is_half.then_some("true")),
+        (property::SHARDING_KEY, system.message_group.as_deref()),
+        (property::PGROUP, Some(topic)),
+        (
+            TRACE_CONTEXT,
+            system
+                .trace_context
+                .as_deref()
+                .filter(|value| is_clean(value)),
+        ),
+        (
+            BORN_HOST,
+            Some(&*system.born_host).filter(|value| is_clean(value)),
+        ),
+    ] {
+        push_property(text, name, value.unwrap_or_default().as_bytes());
+    }
+    for (name, number) in [
         (
             property::CHECK_IMMUNITY_TIME_IN_SECONDS,
-            number(immunity.filter(|_| is_half)),
+            immunity.filter(|_| is_half),
         ),
         (
             property::TIMER_DELIVER_MS,
-            number(system.delivery_timestamp.as_ref().map(Timestamp::millis)),
+            system.delivery_timestamp.as_ref().map(Timestamp::millis),
         ),
-        (property::SHARDING_KEY, system.message_group.clone()),
-        (PRIORITY, number(system.priority.map(i64::from))),
-        (property::PGROUP, Some(topic.to_owned())),
-        (TRACE_CONTEXT, system.trace_context),
-        (BORN_HOST, Some(system.born_host)),
-        (BORN_TIMESTAMP, number(born)),
+        (PRIORITY, system.priority.map(i64::from)),
+        (BORN_TIMESTAMP, born),
     ] {
-        let value = value.unwrap_or_default();
-        if !is_controlled(&value) {
-            push_property(&mut text, name, value.as_bytes());
+        if let Some(number) = number {
+            push_property(text, name, itoa::Buffer::new().format(number).as_bytes());
         }
     }
     Ok(ValidatedGrpcMessage {
         message_id: system.message_id,
-        properties: String::from_utf8_lossy(&text).into_owned(),
         body,
         born_timestamp: born.unwrap_or(0),
         kind,
         group: system.message_group,
     })
+}
+
+/// Whether the text has a control character. Printable ASCII, the usual case, is not decoded.
+fn is_controlled(text: &str) -> bool {
+    let is_printable = |all, byte| all & matches!(byte, b' '..=b'~');
+    !text.bytes().fold(true, is_printable) && text.chars().any(char::is_control)
 }
 
 fn unpack(packed: impl Read, most: u64) -> std::io::Result<Bytes> {
@@ -282,19 +294,19 @@ pub(super) fn queue_of_group(group: &str, queues: i32) -> i32 {
 }
 
 /// The types of messages that a topic takes, by its attribute `message.type`.
-pub(super) fn accepted_message_types(attribute: Option<&str>) -> Vec<i32> {
+pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] {
     match attribute {
-        Some("FIFO") => vec![message_type::FIFO],
-        Some("DELAY") => vec![message_type::DELAY],
-        Some("TRANSACTION") => vec![message_type::TRANSACTION],
-        Some("PRIORITY") => vec![message_type::PRIORITY],
-        Some("MIXED") => vec![
+        Some("FIFO") => &[message_type::FIFO],
+        Some("DELAY") => &[message_type::DELAY],
+        Some("TRANSACTION") => &[message_type::TRANSACTION],
+        Some("PRIORITY") => &[message_type::PRIORITY],
+        Some("MIXED") => &[
             message_type::NORMAL,
             message_type::FIFO,
             message_type::DELAY,
             message_type::TRANSACTION,
         ],
-        _ => vec![message_type::NORMAL],
+        _ => &[message_type::NORMAL],
     }
 }
 
@@ -324,172 +336,28 @@ pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     Some(next.into_iter().map(|time| time as i64).collect())
 }
 
-/// The code for a response of the broker.
-pub(super) fn status(code: i32, remark: Option<&str>) -> Status {
-    let translated = match code {
-        response_code::SUCCESS => return Status::ok(),
-        response_code::SYSTEM_BUSY | response_code::FLOW_CONTROL | response_code::POLLING_FULL => {
-            code::TOO_MANY_REQUESTS
-        }
-        response_code::FLUSH_DISK_TIMEOUT => code::MASTER_PERSISTENCE_TIMEOUT,
-        response_code::FLUSH_SLAVE_TIMEOUT => code::SLAVE_PERSISTENCE_TIMEOUT,
-        response_code::SLAVE_NOT_AVAILABLE | response_code::SERVICE_NOT_AVAILABLE => {
-            code::HA_NOT_AVAILABLE
-        }
-        response_code::MESSAGE_ILLEGAL | response_code::INVALID_PARAMETER => code::BAD_REQUEST,
-        response_code::NO_PERMISSION => code::FORBIDDEN,
-        response_code::TOPIC_NOT_EXIST => code::TOPIC_NOT_FOUND,
-        response_code::SUBSCRIPTION_GROUP_NOT_EXIST => code::CONSUMER_GROUP_NOT_FOUND,
-        response_code::SUBSCRIPTION_PARSE_FAILED => code::ILLEGAL_FILTER_EXPRESSION,
-        response_code::PULL_NOT_FOUND | response_code::POLLING_TIMEOUT => code::MESSAGE_NOT_FOUND,
-        _ => code::INTERNAL_SERVER_ERROR,
-    };
-    Status::new(translated, remark.unwrap_or_default())
-}
-
-/// A message that a consumer gets.
-pub(super) struct PoppedMessage<'a> {
-    pub(super) record: MessageRecordView<'a>,
-    pub(super) handle: ReceiptHandle,
-    /// How many times it was handed out before.
-    pub(super) repeats: i32,
-}
-
-/// Entries of a list in the response to a pop: source, queue, and value.
-fn entries(list: Option<&str>) -> impl Iterator<Item = (&str, &str, &str)> {
-    list.unwrap_or_default().split(';').filter_map(|entry| {
-        let mut parts = entry.split(' ');
-        Some((parts.next()?, parts.next()?, parts.next()?))
-    })
-}
-
-/// The messages of a response to POP_MESSAGE. A message from a retry topic has its handle with it.
-pub(super) fn popped<'a>(
-    response: &'a RemotingCommand,
-    broker_name: &str,
-) -> Vec<PoppedMessage<'a>> {
-    let Ok(header) = response.header::<PopMessageResponseHeader>() else {
-        return Vec::new();
-    };
-    let starts: BTreeMap<i32, i64> = entries(header.start_offset_info.as_deref())
-        .filter(|(source, ..)| *source == "0")
-        .filter_map(|(_, queue, start)| Some((queue.parse().ok()?, start.parse().ok()?)))
-        .collect();
-    let repeats: BTreeMap<(&str, &str), i32> = entries(header.order_count_info.as_deref())
-        .filter_map(|(source, place, count)| Some(((source, place), count.parse().ok()?)))
-        .collect();
-    let all = records(&response.body).map_while(Result::ok);
-    all.filter_map(|record| {
-        let (queue, offset) = (record.queue_id, record.queue_offset);
-        let own = record.property(property::POP_CK);
-        let own = own.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        let handle: ReceiptHandle = match own {
-            Some(handle) => handle,
-            None => ReceiptHandle {
-                batch: PopBatchId {
-                    start: *starts.get(&queue)?,
-                    pop_time: header.pop_time,
-                },
-                invisible_ms: header.invisible_time,
-                revive_queue_id: header.revive_qid,
-                queue: PopQueueId {
-                    source: PopTopicKind::Topic,
-                    id: queue,
-                },
-                broker_name: broker_name.into(),
-                offset,
-            },
+impl From<RequestError> for Status {
+    fn from(refused: RequestError) -> Self {
+        let translated = match refused.code {
+            response_code::SYSTEM_BUSY
+            | response_code::FLOW_CONTROL
+            | response_code::POLLING_FULL => code::TOO_MANY_REQUESTS,
+            response_code::FLUSH_DISK_TIMEOUT => code::MASTER_PERSISTENCE_TIMEOUT,
+            response_code::FLUSH_SLAVE_TIMEOUT => code::SLAVE_PERSISTENCE_TIMEOUT,
+            response_code::SLAVE_NOT_AVAILABLE | response_code::SERVICE_NOT_AVAILABLE => {
+                code::HA_NOT_AVAILABLE
+            }
+            response_code::MESSAGE_ILLEGAL | response_code::INVALID_PARAMETER => code::BAD_REQUEST,
+            response_code::NO_PERMISSION => code::FORBIDDEN,
+            response_code::TOPIC_NOT_EXIST => code::TOPIC_NOT_FOUND,
+            response_code::SUBSCRIPTION_GROUP_NOT_EXIST => code::CONSUMER_GROUP_NOT_FOUND,
+            response_code::SUBSCRIPTION_PARSE_FAILED => code::ILLEGAL_FILTER_EXPRESSION,
+            response_code::PULL_NOT_FOUND | response_code::POLLING_TIMEOUT => {
+                code::MESSAGE_NOT_FOUND
+            }
+            _ => code::INTERNAL_SERVER_ERROR,
         };
-        let source = (handle.queue.source as u8).to_string();
-        let place = format!("qo{queue}%{offset}");
-        let counted = repeats.get(&(&*source, &*place)).copied();
-        Some(PoppedMessage {
-            repeats: counted.unwrap_or(record.reconsume_times),
-            record,
-            handle,
-        })
-    })
-    .collect()
-}
-
-/// A stored message as clients get it.
-pub(super) fn to_grpc_message(record: &MessageRecordView<'_>) -> Message {
-    let mut users = BTreeMap::new();
-    let mut own = BTreeMap::new();
-    for (name, value) in properties(record.properties) {
-        let (name, value) = (
-            String::from_utf8_lossy(name),
-            String::from_utf8_lossy(value),
-        );
-        if RESERVED.contains(&&*name) {
-            own.insert(name.into_owned(), value.into_owned())
-        } else {
-            users.insert(name.into_owned(), value.into_owned())
-        };
-    }
-    let (body, body_encoding) = body(record.sys_flag, record.body);
-    let mut take = |name| own.remove(name);
-    let delivered = take(property::TIMER_DELIVER_MS).and_then(|time| time.parse().ok());
-    let message_group = take(property::SHARDING_KEY);
-    let priority = take(PRIORITY).and_then(|priority| priority.parse().ok());
-    let is_delayed = delivered.is_some() || take(property::DELAY).is_some_and(|level| level != "0");
-    let kind = match take(property::TRAN_MSG).as_deref() {
-        Some("true") => message_type::TRANSACTION,
-        _ if is_delayed => message_type::DELAY,
-        _ if message_group.is_some() => message_type::FIFO,
-        _ if priority.is_some() => message_type::PRIORITY,
-        _ => message_type::NORMAL,
-    };
-    let keys = take(property::KEYS).unwrap_or_default();
-    let system = SystemProperties {
-        tag: take(property::TAGS),
-        keys: keys.split_whitespace().map(str::to_owned).collect(),
-        message_id: take(property::UNIQ_KEY).unwrap_or_else(|| record.message_id().to_string()),
-        body_digest: Some(Digest {
-            kind: digest::MD5,
-            checksum: md5(&body),
-        }),
-        body_encoding,
-        message_type: kind,
-        born_timestamp: Some(Timestamp::of_millis(record.born_timestamp)),
-        born_host: take(BORN_HOST).unwrap_or_else(|| record.born_host.ip().to_string()),
-        store_timestamp: Some(Timestamp::of_millis(record.store_timestamp)),
-        store_host: record.store_host.to_string(),
-        delivery_timestamp: delivered.map(Timestamp::of_millis),
-        queue_id: record.queue_id,
-        queue_offset: Some(record.queue_offset),
-        message_group,
-        priority,
-        trace_context: take(TRACE_CONTEXT),
-        ..SystemProperties::default()
-    };
-    Message {
-        topic: Some(Resource::named(record.topic_str())),
-        user_properties: users,
-        system_properties: Some(system),
-        body,
-    }
-}
-
-/// The digest with which Java's, Go's, Python's and Node's clients check a body. Node's needs one.
-fn md5(body: &[u8]) -> String {
-    let mut text = String::with_capacity(32);
-    for byte in md5::Md5::digest(body) {
-        let _ = write!(text, "{byte:02X}");
-    }
-    text
-}
-
-/// The body for a consumer, and its [`encoding`]. Not all gRPC clients can read what remoting
-/// producers compress, so it is decompressed here. If that fails, it is marked `GZIP`, as upstream
-/// marks every compression, so that no application takes it for the content.
-fn body(flags: i32, stored: &[u8]) -> (Bytes, i32) {
-    if flags & sys_flag::COMPRESSED == 0 {
-        return (Bytes::copy_from_slice(stored), encoding::IDENTITY);
-    }
-    match decompress(flags, stored, MAX_BODY + 1) {
-        Ok(content) if content.len() as u64 <= MAX_BODY => (content.into(), encoding::IDENTITY),
-        _ => (Bytes::copy_from_slice(stored), encoding::GZIP),
+        Self::new(translated, refused.remark)
     }
 }
 
@@ -521,37 +389,6 @@ impl<'a> TransactionId<'a> {
             message_id: parts.next()?.into(),
         })
     }
-
-    /// From the response to a send.
-    pub(super) fn of_send(msg_id: &str, queue_offset: i64, message_id: &'a str) -> Option<Self> {
-        Some(Self {
-            log_offset: MessageId::parse(msg_id)?.offset,
-            queue_offset,
-            message_id: message_id.into(),
-        })
-    }
-}
-
-/// Asks a producer what became of a transaction, from a CHECK_TRANSACTION_STATE.
-pub(super) fn transaction_check_command(asked: &RemotingCommand) -> Option<TelemetryCommand> {
-    let header: CheckTransactionStateRequestHeader = asked.header().ok()?;
-    let record = MessageRecordView::parse(&asked.body).ok()?;
-    let message = to_grpc_message(&record);
-    let system = message.system_properties.as_ref()?;
-    let transaction = TransactionId {
-        log_offset: header.commit_log_offset,
-        queue_offset: header.tran_state_table_offset,
-        message_id: (&*system.message_id).into(),
-    };
-    let transaction_id = transaction.to_string();
-    Some(TelemetryCommand {
-        status: Some(Status::ok()),
-        recover_orphaned_transaction_command: Some(RecoverOrphanedTransactionCommand {
-            message: Some(message),
-            transaction_id,
-        }),
-        ..TelemetryCommand::default()
-    })
 }
 
 /// A duration in ms for the interface.
@@ -561,13 +398,38 @@ pub(super) fn duration(millis: i64) -> message::Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::io::Write as _;
 
     use flate2::Compression;
-    use flate2::write::{GzEncoder, ZlibEncoder};
-    use protocol::message::{MessageRecord, find_property};
+    use flate2::write::GzEncoder;
+    use grpc::message::{Resource, SystemProperties};
+    use protocol::message::find_property;
 
     use super::*;
+
+    fn validate(message: Message, most: usize) -> Result<(ValidatedGrpcMessage, Vec<u8>), Status> {
+        let mut text = b"of the last message".to_vec();
+        validate_message("T", message, most, &mut text).map(|sent| (sent, text))
+    }
+
+    #[test]
+    fn an_optional_text_that_is_empty_counts_as_absent() {
+        let empty = SystemProperties {
+            tag: Some(String::new()),
+            keys: vec![String::new()],
+            message_group: Some(String::new()),
+            lite_topic: Some(String::new()),
+            trace_context: Some(String::new()),
+            ..SystemProperties::default()
+        };
+        let (sent, text) = validate(message(empty), 100).unwrap();
+        let (_, absent) = validate(message(SystemProperties::default()), 100).unwrap();
+        assert_eq!(
+            (sent.kind, sent.group, text),
+            (message_type::NORMAL, None, absent)
+        );
+    }
 
     fn message(system: SystemProperties) -> Message {
         Message {
@@ -599,8 +461,7 @@ mod tests {
 
     #[test]
     fn a_message_is_checked_and_gets_the_properties_of_upstream() {
-        let sent = validate_message(
-            "T",
+        let sent = validate(
             message(SystemProperties {
                 tag: Some("t".to_owned()),
                 keys: vec!["a".to_owned(), "b".to_owned()],
@@ -610,7 +471,10 @@ mod tests {
             100,
         )
         .unwrap();
-        assert_eq!((sent.kind, &*sent.body), (message_type::FIFO, &b"body"[..]));
+        assert_eq!(
+            (sent.0.kind, &*sent.0.body),
+            (message_type::FIFO, &b"body"[..])
+        );
         for (name, value) in [
             ("colour", "red"),
             ("UNIQ_KEY", "01ID"),
@@ -619,13 +483,13 @@ mod tests {
             ("__SHARDINGKEY", "g"),
             ("PGROUP", "T"),
         ] {
-            let found = find_property(sent.properties.as_bytes(), name);
+            let found = find_property(&sent.1, name);
             assert_eq!(found, Some(value.as_bytes()), "{name}");
         }
         let wrong = |change: &dyn Fn(&mut Message)| {
             let mut message = message(SystemProperties::default());
             change(&mut message);
-            validate_message("T", message, 100).unwrap_err().code
+            validate(message, 100).unwrap_err().code
         };
         let system = |message: &mut Message| message.system_properties.take().unwrap();
         assert_eq!(wrong(&|m| m.body = Bytes::new()), code::MESSAGE_BODY_EMPTY);
@@ -653,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn compressed_bodies_are_stored_and_delivered_plain() {
+    fn compressed_bodies_are_stored_plain() {
         let text = b"text ".repeat(100);
         let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
         gzip.write_all(&text).unwrap();
@@ -664,44 +528,11 @@ mod tests {
                 ..SystemProperties::default()
             })
         };
-        assert_eq!(validate_message("T", sent.clone(), 500).unwrap().body, text);
+        assert_eq!(validate(sent.clone(), 500).unwrap().0.body, text);
         assert_eq!(
-            validate_message("T", sent, 499).unwrap_err().code,
+            validate(sent, 499).unwrap_err().code,
             code::MESSAGE_BODY_TOO_LARGE
         );
-        let mut zlib = ZlibEncoder::new(Vec::new(), Compression::default());
-        zlib.write_all(&text).unwrap();
-        let host = "10.0.0.1:10911".parse().unwrap();
-        let mut bytes = Vec::new();
-        MessageRecord {
-            queue_id: 1,
-            flag: 0,
-            queue_offset: 2,
-            physical_offset: 3,
-            sys_flag: sys_flag::COMPRESSED,
-            born_timestamp: 1_500,
-            born_host: host,
-            store_timestamp: 2_500,
-            store_host: host,
-            reconsume_times: 0,
-            prepared_transaction_offset: 0,
-            body: &zlib.finish().unwrap(),
-            topic: b"T",
-            properties: b"TAGS\x01t\x02colour\x01red\x02UNIQ_KEY\x01ID\x02CLUSTER\x01c\x02",
-        }
-        .encode(&mut bytes)
-        .unwrap();
-        let got = to_grpc_message(&MessageRecordView::parse(&bytes).unwrap());
-        assert_eq!(got.body, text);
-        assert_eq!(got.user_properties.len(), 1);
-        let system = got.system_properties.unwrap();
-        assert_eq!(
-            (&*system.message_id, system.tag.as_deref()),
-            ("ID", Some("t"))
-        );
-        let born = system.born_timestamp.unwrap();
-        assert_eq!((born.seconds, born.nanos), (1, 500_000_000));
-        assert_eq!(md5(b"abc"), "900150983CD24FB0D6963F7D28E17F72");
     }
 
     #[test]
@@ -725,35 +556,8 @@ mod tests {
             message
                 .user_properties
                 .insert(name.to_owned(), "1".to_owned());
-            let sent = validate_message("T", message, 100).unwrap();
-            assert!(find_property(sent.properties.as_bytes(), name).is_some());
-        }
-    }
-
-    #[test]
-    fn every_compression_is_undone_or_marked() {
-        use base64::Engine as _;
-        // From the compressors of the Java client 5.3.3: LZ4, ZSTD, zlib.
-        for (flags, recorded) in [
-            (
-                0x101,
-                "BCJNGGBwczYAAACfYW4gb3JkZXIgCQD//////////////////////////////////////////////ypQcmRlciAAAAAA",
-            ),
-            (0x201, "KLUv/QBYjAAASGFuIG9yZGVyIAEAHIN8OQIBAAA="),
-            (
-                0x301,
-                "eF7txrEJADAIALBXfE3QVcH/h/5Rkik5sVd9kSIiIiIiIiIiIiIiIiIiIiIi/+YB30FgrQ==",
-            ),
-        ] {
-            let stored = base64::prelude::BASE64_STANDARD.decode(recorded).unwrap();
-            let content = Bytes::from("an order ".repeat(1000));
-            assert_eq!(body(flags, &stored), (content, encoding::IDENTITY));
-            for (flags, stored) in [(flags, &stored[..20]), (0x401, &stored)] {
-                assert_eq!(
-                    body(flags, stored),
-                    (Bytes::copy_from_slice(stored), encoding::GZIP)
-                );
-            }
+            let sent = validate(message, 100).unwrap();
+            assert!(find_property(&sent.1, name).is_some());
         }
     }
 }

@@ -34,12 +34,7 @@ pub(super) async fn queues(
     let route = match (route, &known) {
         (Some(route), _) => route,
         (None, Some(known)) => Arc::new(own_route(broker, known)),
-        (None, None) => {
-            return Err(Status::new(
-                code::TOPIC_NOT_FOUND,
-                format!("the topic {topic} does not exist: create it first"),
-            ));
-        }
+        (None, None) => return Err(super::topic_not_found(topic)),
     };
     // Only the brokers that have the topic know its type, and check it.
     let attribute = match &known {
@@ -65,7 +60,7 @@ pub(super) async fn queues(
         &route,
         topic,
         reached,
-        &messages::accepted_message_types(attribute),
+        messages::accepted_message_types(attribute),
     );
     if queues.is_empty() && way.is_outside {
         Err(Status::new(

@@ -1,37 +1,40 @@
-//! The session of a gRPC client: a remoting connection inside this process. So the broker treats
-//! the client like any other: its requests pass the same checks, `mqadmin` lists it, and it is
-//! asked what became of its transactions.
+//! The session of a gRPC client. It registers the client in its groups as a remoting connection
+//! does, so that `mqadmin` lists it and it is asked what became of its transactions, and it renews
+//! the leases of a push consumer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::client::{ClientChannelInfo, ClientSession};
 use broker_core::pop::queue::{PopBatchId, PopLeaseHolder};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{HeldPopBatch, PopQueueId};
+use bytes::Bytes;
 use futures::channel::mpsc::Sender;
-use grpc::message::{Status, TelemetryCommand, client_type};
-use grpc::{GrpcCallContext, GrpcError, code};
+use grpc::message::{TelemetryCommand, client_type};
+use grpc::{GrpcCallContext, GrpcConnectionRef, GrpcError};
 use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
     SubscriptionData,
 };
-use protocol::message::java_string_hash;
-use protocol::{
-    LanguageCode, RemotingCommand, VERSION, request_code, response_code, version_number,
-};
-use remoting::InvokeError;
-use remoting::in_process::InProcessClient;
-use remoting::signature::ACCESS_KEY;
+use protocol::message::{MessageRecordView, java_string_hash};
+use protocol::{LanguageCode, VERSION, request_code, version_number};
+use remoting::Connection;
 
-use super::messages;
-use crate::messaging::{group_commit, leases};
-use crate::processor::RequestDispatcher;
+use super::delivery;
+use crate::authorization::{
+    AccessControlled, AclResources, Authorized, Principal, joined, published,
+};
+use crate::messaging::leases;
+use crate::messaging::pop_request::ConsumeRequest;
+use crate::processor::client_manage;
+use crate::request_error::RequestError;
 
 /// How long a push consumer has a message before its lease is renewed, in ms.
 pub(super) const LEASE_MS: i64 = 60_000;
@@ -40,34 +43,19 @@ const RENEW_BEFORE_MS: i64 = 30_000;
 /// After this time the message goes to another consumer, even if the client still handles it.
 const RENEWED_FOR_MS: i64 = 3 * 3_600_000;
 /// The messages of a client that has gone are free after this time.
-pub(super) const DISCONNECTED_LEASE_MS: i64 = 1_000;
-/// Limit for a heartbeat.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCONNECTED_LEASE_MS: i64 = 1_000;
+/// Interval of [`GrpcSession::tick`].
+pub(super) const TICK: Duration = Duration::from_secs(5);
+/// A session without a call for so many ticks ends, as an idle remoting connection does.
+const MAX_IDLE_TICKS: u32 = 24;
+/// The same if the client has neither its stream for commands nor its connection. A client that is
+/// alive connects again within this time.
+const MAX_DISCONNECTED_TICKS: u32 = 2;
+/// Most topics for which one client is registered.
+const MAX_TOPICS: usize = 10_000;
 
 /// Where commands for a client go.
 pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
-
-/// Receives what the broker asks the client.
-#[derive(Default)]
-struct TelemetryRequestForwarder(Mutex<Option<TelemetrySender>>);
-
-impl TelemetryRequestForwarder {
-    fn asked(&self, request: &RemotingCommand) -> Option<RemotingCommand> {
-        if request.code != request_code::CHECK_TRANSACTION_STATE {
-            let remark = "clients that speak gRPC do not report this";
-            let response =
-                RemotingCommand::error(response_code::REQUEST_CODE_NOT_SUPPORTED, remark);
-            return Some(response.reply_to(request));
-        }
-        if let Some(question) = messages::transaction_check_command(request)
-            && let Some(commands) = &mut *self.0.lock()
-        {
-            // If the client has gone or is busy, the broker asks again in the next round.
-            let _ = commands.try_send(Ok(question));
-        }
-        None
-    }
-}
 
 /// What a client does, as it has told or shown.
 #[derive(Default)]
@@ -77,6 +65,50 @@ struct GrpcClientProfile {
     /// Type and text of the filter for each topic.
     subscriptions: BTreeMap<String, (String, String)>,
     publishes: BTreeSet<String>,
+}
+
+impl GrpcClientProfile {
+    fn heartbeat(&self, client_id: &str) -> HeartbeatData {
+        let consumer = || ConsumerData {
+            consume_from_where: ConsumeFromWhere::ConsumeFromLastOffset,
+            consume_type: if self.is_push {
+                ConsumeType::ConsumePassively
+            } else {
+                ConsumeType::ConsumeActively
+            },
+            group_name: self.group.clone(),
+            message_model: MessageModel::Clustering,
+            subscription_data_set: self.subscriptions.iter().map(subscription).collect(),
+            unit_mode: false,
+        };
+        // Each topic is a producer group. So any producer of the topic can be asked for a
+        // transaction.
+        let producer = |topic: &String| ProducerData {
+            group_name: topic.clone(),
+        };
+        HeartbeatData {
+            client_id: client_id.to_owned(),
+            consumer_data_set: (!self.group.is_empty())
+                .then(consumer)
+                .into_iter()
+                .collect(),
+            producer_data_set: self.publishes.iter().map(producer).collect(),
+            ..HeartbeatData::default()
+        }
+    }
+}
+
+/// A client says that it belongs to this consumer group.
+pub(super) struct GroupMembership(pub(super) String);
+
+impl AccessControlled for GroupMembership {
+    fn code(&self) -> i32 {
+        request_code::HEART_BEAT
+    }
+
+    fn resources(&self) -> AclResources<'_> {
+        smallvec::smallvec![joined(&self.0)]
+    }
 }
 
 /// The holder of a client's leases. The user is part of it, so that no other user can claim them
@@ -90,14 +122,46 @@ fn holder_of(user: &str, client_id: &str) -> PopLeaseHolder {
     PopLeaseHolder(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
 }
 
+/// Whether a client is still there.
+#[derive(Default)]
+struct GrpcClientPresence {
+    /// The connection of its last call.
+    connection: GrpcConnectionRef,
+    /// Ticks since then.
+    idle_ticks: u32,
+    /// Ticks in a row at which it had neither that connection nor a stream.
+    disconnected_ticks: u32,
+    commands: Option<TelemetrySender>,
+}
+
+impl GrpcClientPresence {
+    /// Returns whether the client has gone.
+    fn tick(&mut self) -> bool {
+        let has_stream = self
+            .commands
+            .as_ref()
+            .is_some_and(|commands| !commands.is_closed());
+        self.idle_ticks += 1;
+        self.disconnected_ticks += 1;
+        if has_stream || self.connection.is_open() {
+            self.disconnected_ticks = 0;
+        }
+        self.idle_ticks > MAX_IDLE_TICKS || self.disconnected_ticks >= MAX_DISCONNECTED_TICKS
+    }
+}
+
 pub(super) struct GrpcSession {
-    client_id: String,
-    /// Its account, or empty.
-    user: String,
+    broker: Arc<BrokerState>,
+    /// Stands for a connection in the tables of clients and waiting pops.
+    id: u64,
+    client_id: Arc<str>,
+    /// Of the call that has opened the session.
+    principal: Principal,
     language: LanguageCode,
     version: i32,
-    connection: InProcessClient<RequestDispatcher>,
-    inbox: Arc<TelemetryRequestForwarder>,
+    /// Cleared while `profile` is locked, so that nothing is registered afterwards.
+    is_open: AtomicBool,
+    presence: Mutex<GrpcClientPresence>,
     profile: Mutex<GrpcClientProfile>,
     holder: PopLeaseHolder,
     /// Batches that a push consumer has just got, oldest first. The log does not name their holder.
@@ -106,120 +170,121 @@ pub(super) struct GrpcSession {
     held: Mutex<Vec<HeldPopBatch>>,
 }
 
+impl ClientSession for GrpcSession {
+    fn check_transaction(&self, record: &[u8]) -> bool {
+        let may_see = |half: MessageRecordView<'_>| {
+            let code = request_code::END_TRANSACTION;
+            self.principal.may(code, published(&half.topic_str()))
+        };
+        if !MessageRecordView::parse(record).is_ok_and(may_see) {
+            return false;
+        }
+        let command = delivery::transaction_check_command(&Bytes::copy_from_slice(record));
+        match (command, &mut self.presence.lock().commands) {
+            // If the client has gone or is busy, the broker asks again in the next round.
+            (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
+            _ => false,
+        }
+    }
+
+    fn close(&self) {
+        let profile = self.profile.lock();
+        let was_open = self.is_open.swap(false, Ordering::AcqRel);
+        drop(profile);
+        if was_open {
+            client_manage::connection_closed(&self.broker, self.id);
+            self.presence.lock().commands = None;
+        }
+    }
+}
+
 impl GrpcSession {
     pub(super) fn open(
-        door: &Arc<RequestDispatcher>,
-        from: &GrpcCallContext,
-        local: SocketAddr,
+        broker: &Arc<BrokerState>,
+        call: &GrpcCallContext,
+        principal: &Principal,
     ) -> Self {
-        let inbox = Arc::new(TelemetryRequestForwarder::default());
-        let asked = Arc::clone(&inbox);
-        let connection =
-            InProcessClient::connect(Arc::clone(door), from.peer, local, move |request| {
-                asked.asked(request)
-            });
+        broker.node.connection_opened();
         Self {
-            client_id: from.client_id.clone(),
-            user: from.signed.access_key.clone(),
-            language: LanguageCode::from_name(&from.language),
-            version: version_number(&from.version).unwrap_or(VERSION),
-            connection,
-            inbox,
+            broker: Arc::clone(broker),
+            id: Connection::next_id(),
+            client_id: call.client_id().into(),
+            principal: principal.clone(),
+            language: LanguageCode::from_name(call.language()),
+            version: version_number(call.version()).unwrap_or(VERSION),
+            is_open: AtomicBool::new(true),
+            presence: Mutex::default(),
             profile: Mutex::default(),
-            holder: holder_of(&from.signed.access_key, &from.client_id),
+            holder: holder_of(call.access_key(), call.client_id()),
             unrecorded: Mutex::default(),
             held: Mutex::default(),
         }
     }
 
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
     pub(super) fn is_open(&self) -> bool {
-        self.connection.is_open()
+        self.is_open.load(Ordering::Acquire)
     }
 
-    /// Whether this is the session of the client that sends this request.
-    pub(super) fn belongs_to(&self, from: &GrpcCallContext) -> bool {
-        self.is_open() && self.user == from.signed.access_key
+    /// Notes that the client has made this call.
+    pub(super) fn touch(&self, call: &GrpcCallContext) {
+        let mut presence = self.presence.lock();
+        (presence.idle_ticks, presence.disconnected_ticks) = (0, 0);
+        call.note_connection(&mut presence.connection);
     }
 
-    /// Closes the session if the client has not been heard for long. Returns whether it is still
-    /// open.
-    pub(super) fn check_idle(&self) -> bool {
-        self.connection.check_liveness()
-    }
-
-    pub(super) fn close(&self) {
-        self.connection.close();
-        self.inbox.0.lock().take();
+    /// Closes the session if the client has gone, and renews or ends its leases.
+    pub(super) fn tick(&self) {
+        let has_gone = self.presence.lock().tick();
+        if has_gone {
+            self.close();
+        }
+        self.renew();
     }
 
     /// From now on, commands go to this stream.
     pub(super) fn attach(&self, commands: TelemetrySender) {
-        *self.inbox.0.lock() = Some(commands);
+        self.presence.lock().commands = Some(commands);
     }
 
     /// The stream has ended.
     pub(super) fn detach(&self, commands: &TelemetrySender) {
-        let mut current = self.inbox.0.lock();
-        if current
-            .as_ref()
-            .is_some_and(|current| current.same_receiver(commands))
-        {
-            *current = None;
-        }
+        let current = &mut self.presence.lock().commands;
+        current.take_if(|current| current.same_receiver(commands));
     }
 
-    /// Sends a request to the broker. A response with an error code is an error.
-    pub(super) async fn invoke(
-        &self,
-        command: RemotingCommand,
-        patience: Duration,
-    ) -> Result<RemotingCommand, Status> {
-        let mut command = RemotingCommand {
-            language: self.language,
-            ..command
-        };
-        if !self.user.is_empty() {
-            command = command.with_ext(ACCESS_KEY, &*self.user);
-        }
-        let response = async {
-            let asked = self.connection.send_request(command)?;
-            group_commit::finish().await;
-            asked.response(patience).await
-        };
-        match response.await {
-            Ok(response) if response.is_success() => Ok(response),
-            Ok(response) => Err(messages::status(response.code, response.remark.as_deref())),
-            Err(InvokeError::Timeout(..)) => Err(Status::new(
-                code::INTERNAL_SERVER_ERROR,
-                "the broker did not answer in time",
-            )),
-            Err(error) => Err(Status::new(code::INTERNAL_SERVER_ERROR, error.to_string())),
-        }
-    }
-
-    /// Notes that the client sends to a topic. Returns whether that is new.
-    pub(super) fn add_publication(&self, topic: &str) -> bool {
-        let mut profile = self.profile.lock();
-        !profile.publishes.contains(topic) && profile.publishes.insert(topic.to_owned())
+    /// Notes that the client sends to a topic, if it may. Returns whether that is new.
+    pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
+        let publishes = &mut self.profile.lock().publishes;
+        !publishes.contains(topic)
+            && publishes.len() < MAX_TOPICS
+            && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
+            && publishes.insert(topic.to_owned())
     }
 
     /// Notes that the client consumes a topic. Returns whether that is new.
     pub(super) fn add_subscription(
         &self,
-        group: &str,
-        topic: &str,
+        subject: &Authorized<ConsumeRequest<'_>>,
         (kind, expression): (&str, &str),
         is_push: bool,
     ) -> bool {
+        let (group, topic) = (&*subject.group, &*subject.topic);
         let mut profile = self.profile.lock();
         let known = profile.subscriptions.get(topic);
         let is_known = known.is_some_and(|(k, e)| k == kind && e == expression);
-        if is_known && profile.group == group {
+        let is_full = known.is_none() && profile.subscriptions.len() >= MAX_TOPICS;
+        if is_full || is_known && profile.group == group {
             return false;
         }
-        if profile.group != group {
-            group.clone_into(&mut profile.group);
-        }
+        group.clone_into(&mut profile.group);
         profile.is_push = is_push;
         let filter = (kind.to_owned(), expression.to_owned());
         profile.subscriptions.insert(topic.to_owned(), filter);
@@ -227,9 +292,9 @@ impl GrpcSession {
     }
 
     /// Notes that the client belongs to a group, before it consumes anything.
-    pub(super) fn join_group(&self, group: &str, kind: i32) {
+    pub(super) fn join_group(&self, group: &Authorized<GroupMembership>, kind: i32) {
         let mut profile = self.profile.lock();
-        group.clone_into(&mut profile.group);
+        profile.group.clone_from(&group.0);
         profile.is_push = kind == client_type::PUSH_CONSUMER;
     }
 
@@ -238,45 +303,40 @@ impl GrpcSession {
         !profile.is_push && !profile.group.is_empty()
     }
 
-    /// Registers the client, as remoting clients do every 30 s.
-    pub(super) async fn heartbeat(&self) -> Result<(), Status> {
-        let data = self.registration();
-        let heartbeat = RemotingCommand {
-            version: self.version,
-            ..RemotingCommand::request(request_code::HEART_BEAT).json_body(&data)
-        };
-        self.invoke(heartbeat, HEARTBEAT_TIMEOUT).await.map(|_| ())
+    /// Registers the client, and waits until the name servers know the retry topic of its group.
+    pub(super) async fn heartbeat(
+        self: &Arc<Self>,
+        principal: &Principal,
+    ) -> Result<(), RequestError> {
+        let since = self.broker.metadata.agreement.current_version();
+        self.register(principal)?;
+        if !self.broker.is_metadata_published(since) {
+            self.broker.wait_for_metadata(since).await?;
+        }
+        Ok(())
     }
 
-    fn registration(&self) -> HeartbeatData {
+    /// Registers the client, as remoting clients do every 30 s.
+    pub(super) fn register(self: &Arc<Self>, principal: &Principal) -> Result<(), RequestError> {
         let profile = self.profile.lock();
-        let consumer = || ConsumerData {
-            consume_from_where: ConsumeFromWhere::ConsumeFromLastOffset,
-            consume_type: if profile.is_push {
-                ConsumeType::ConsumePassively
-            } else {
-                ConsumeType::ConsumeActively
-            },
-            group_name: profile.group.clone(),
-            message_model: MessageModel::Clustering,
-            subscription_data_set: profile.subscriptions.iter().map(subscription).collect(),
-            unit_mode: false,
-        };
-        // Each topic is a producer group. So any producer of the topic can be asked for a
-        // transaction.
-        let producer = |topic: &String| ProducerData {
-            group_name: topic.clone(),
-        };
-        HeartbeatData {
-            client_id: self.client_id.clone(),
-            consumer_data_set: if profile.group.is_empty() {
-                Vec::new()
-            } else {
-                vec![consumer()]
-            },
-            producer_data_set: profile.publishes.iter().map(producer).collect(),
-            ..HeartbeatData::default()
+        let heartbeat = principal.authorize(profile.heartbeat(&self.client_id))?;
+        if self.is_open() {
+            let info = ClientChannelInfo {
+                connection: self.id,
+                peer: principal.address(),
+                client_id: Arc::clone(&self.client_id),
+                language: self.language,
+                version: self.version,
+                last_update: self.broker.node.clock.monotonic(),
+            };
+            let session: Weak<Self> = Arc::downgrade(self);
+            self.broker
+                .clients
+                .connections
+                .insert_session(self.id, session);
+            client_manage::register(&self.broker, &heartbeat, &info);
         }
+        Ok(())
     }
 
     /// Notes that a push consumer got messages. [`Self::record_holder`] must follow.
@@ -298,7 +358,8 @@ impl GrpcSession {
 
     /// Stores that the client holds the oldest `count` of its new batches, unless they are
     /// acknowledged. From now on their leases are renewed, also by another master.
-    pub(super) fn record_holder(&self, broker: &BrokerState, count: usize) {
+    pub(super) fn record_holder(&self, count: usize) {
+        let broker = &*self.broker;
         if !self.is_open() {
             return;
         }
@@ -320,11 +381,12 @@ impl GrpcSession {
             }
         }
         drop(unrecorded);
-        self.store(broker, &mut writer);
+        self.store(&mut writer);
     }
 
     /// Renews the leases of messages that the client still handles. If it has gone, they end soon.
-    pub(super) fn renew(&self, broker: &BrokerState) {
+    pub(super) fn renew(&self) {
+        let broker = &*self.broker;
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
         let mut writer = PopLeaseRecordWriter::default();
@@ -366,15 +428,16 @@ impl GrpcSession {
             ) && is_open
         });
         drop(batches);
-        self.store(broker, &mut writer);
+        self.store(&mut writer);
     }
 
-    fn store(&self, broker: &BrokerState, writer: &mut PopLeaseRecordWriter) {
+    fn store(&self, writer: &mut PopLeaseRecordWriter) {
+        let broker = &*self.broker;
         match leases::store(broker, writer) {
             Ok(Some(_)) => broker.store.drive(),
             Ok(None) => {}
             Err(error) => {
-                tracing::debug!(client = self.client_id, %error, "the leases of a consumer were not renewed");
+                tracing::debug!(client = &*self.client_id, %error, "the leases of a consumer were not renewed");
             }
         }
     }

@@ -17,10 +17,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_core::BrokerState;
-use broker_core::ack::PendingSendAck;
+use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckNotifier};
 use bytes::BytesMut;
+use protocol::response_code;
 use remoting::Connection;
 use store::CommitLogWatermarks;
+
+use crate::request_error::RequestError;
 
 /// Limit of socket reads in one turn, so that a thread that always has work still ends its turns.
 const MAX_READS: usize = 64;
@@ -156,13 +159,74 @@ pub fn enqueue(
     true
 }
 
-/// Lets the other tasks of this thread add their messages, and then ends its turn. For a task that
-/// waits for a response itself: if the thread went to sleep, it would have to wake another one for
-/// this task.
-pub async fn finish() {
-    if TURN.with_borrow(|turn| turn.broker.is_some()) {
+/// What must have happened to the log before a request is answered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DurabilityTarget {
+    pub(crate) level: SendAckLevel,
+    /// End of the request's records.
+    pub(crate) end: u64,
+    /// The value of `PendingSendAckTable::epoch` before they were appended.
+    pub(crate) era: u64,
+}
+
+impl DurabilityTarget {
+    /// For a request that has appended nothing.
+    pub(crate) fn nothing(broker: &BrokerState) -> Self {
+        Self {
+            level: SendAckLevel::Confirmed,
+            end: 0,
+            era: broker.acks.epoch(),
+        }
+    }
+
+    /// Waits for the target, for a request that has a task and no remoting connection. `bytes` count
+    /// as in flight meanwhile, and timeouts count from `received`.
+    ///
+    /// # Errors
+    ///
+    /// With the code that a remoting send would get: a timeout of the disk or the slaves, or an
+    /// unknown outcome.
+    pub(crate) async fn wait(
+        self,
+        broker: &BrokerState,
+        bytes: usize,
+        received: Instant,
+    ) -> Result<(), RequestError> {
+        let Self { level, end, era } = self;
+        let reached = || broker.reached(level);
+        if reached() < end || broker.acks.epoch() != era {
+            let told = Arc::new(SendAckNotifier::default());
+            let answer = SendAck::told(Arc::clone(&told), (end, era), bytes, received);
+            let mut round = SendAckWriter::new(broker);
+            match broker.acks.wait_detached(level, answer, reached) {
+                Some(answer) => told.tell(answer.code, None),
+                None => round.queued = true,
+            }
+            round.end();
+            let (code, remark) = told.outcome().await;
+            return match code {
+                response_code::SUCCESS => Ok(()),
+                _ => Err(RequestError::new(code, remark.unwrap_or_default())),
+            };
+        }
+        broker.node.metrics.put_latency.record(received.elapsed());
+        Ok(())
+    }
+}
+
+/// Writes what a task has appended, after the other tasks of this thread have added their records:
+/// the first of them that goes on writes for all. The log is also written if the task is cancelled.
+pub(crate) fn write(broker: &BrokerState) -> impl Future<Output = ()> {
+    struct DriveOnDrop<'a>(&'a BrokerState);
+    impl Drop for DriveOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.store.drive();
+        }
+    }
+    let drive = DriveOnDrop(broker);
+    async move {
+        let _drive = drive;
         tokio::task::yield_now().await;
-        end();
     }
 }
 

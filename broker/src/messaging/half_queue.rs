@@ -34,7 +34,7 @@ pub(crate) struct EndedTransaction {
 
 impl MessageAppender<'_> {
     /// Commits a half message or rolls it back. A repeated decision changes nothing.
-    pub(crate) fn end_transaction(
+    pub(super) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
         decision: TransactionDecision,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::LEASE_TOPIC;
+use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{PopQueueId, PopTopicKind};
@@ -17,58 +18,170 @@ use protocol::response_code;
 use store::{AppendResult, PutError};
 use tokio::time::timeout;
 
+use super::group_commit::DurabilityTarget;
 use super::inner::own_topic;
 use super::pop::append_leases;
+use super::pop_request::ConsumeRequest;
+use crate::authorization::Authorized;
 use crate::request_error::RequestError;
 
 /// How long a request waits until the leases have been read from the log.
-pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message that a consumer has popped.
+/// A message that a consumer has popped, within its group and topic.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LeasedMessageRef<'a> {
-    pub(crate) group: &'a str,
-    /// The original topic, also if the message comes from a retry topic.
-    pub(crate) topic: &'a str,
+pub(crate) struct PoppedMessageId {
     pub(crate) queue: PopQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offset: i64,
 }
 
-/// Ends the lease of a message that was consumed. Returns false if the message is not on lease with
-/// this handle.
-pub(crate) fn acknowledge(
+impl From<&ReceiptHandle> for PoppedMessageId {
+    fn from(handle: &ReceiptHandle) -> Self {
+        Self {
+            queue: handle.queue,
+            batch: handle.batch,
+            offset: handle.offset,
+        }
+    }
+}
+
+/// The same with its group and topic, for the broker's own changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeasedMessageRef<'a> {
+    pub(super) group: &'a str,
+    /// The original topic, also if the message comes from a retry topic.
+    pub(super) topic: &'a str,
+    pub(super) queue: PopQueueId,
+    pub(super) batch: PopBatchId,
+    pub(super) offset: i64,
+}
+
+impl<'a> LeasedMessageRef<'a> {
+    fn of(request: &'a ConsumeRequest<'_>, message: PoppedMessageId) -> Self {
+        Self {
+            group: &request.group,
+            topic: &request.topic,
+            queue: message.queue,
+            batch: message.batch,
+            offset: message.offset,
+        }
+    }
+}
+
+/// What an acknowledgement has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AckOutcome {
+    /// The message was on lease with this handle.
+    Released,
+    /// Its lease had ended before, and nobody has it.
+    EndedBefore,
+    /// The handle is void: another consumer may have the message.
+    NotHeld,
+}
+
+/// Ends the leases of messages that were consumed. `outcome` is called for each, in order.
+pub(crate) fn acknowledge_all(
+    broker: &BrokerState,
+    request: &Authorized<ConsumeRequest<'_>>,
+    messages: &[PoppedMessageId],
+    writer: &mut PopLeaseRecordWriter,
+    outcome: impl FnMut(AckOutcome),
+) {
+    release(
+        broker,
+        (&request.group, &request.topic),
+        messages,
+        writer,
+        outcome,
+    );
+}
+
+/// The same for a message that the broker has moved to another topic.
+pub(super) fn acknowledge(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
     writer: &mut PopLeaseRecordWriter,
-) -> bool {
-    let Some(consumption) = broker.leases.find(claim.group, claim.topic) else {
-        return false;
+) {
+    let message = PoppedMessageId {
+        queue: claim.queue,
+        batch: claim.batch,
+        offset: claim.offset,
     };
-    let Some(mut book) = consumption.lock() else {
-        return false;
-    };
-    let Some(leases) = book.queues.get_mut(&claim.queue) else {
-        return false;
-    };
-    let Some(change) = leases.release(claim.batch, claim.offset) else {
-        return false;
-    };
-    let was_ordered = leases.is_ordered();
-    leases.apply(&change);
-    writer.push(claim.group, claim.topic, claim.queue, &change);
-    commit(broker, claim.group, claim.topic, claim.queue, leases);
-    let is_free = was_ordered && leases.batches() == 0;
-    drop(book);
-    if is_free {
-        broker.held.wake_pop(claim.topic, claim.group);
+    release(
+        broker,
+        (claim.group, claim.topic),
+        &[message],
+        writer,
+        |_| {},
+    );
+}
+
+/// Neighbours from one batch are one change in the log, and one commit.
+fn release(
+    broker: &BrokerState,
+    (group, topic): (&str, &str),
+    messages: &[PoppedMessageId],
+    writer: &mut PopLeaseRecordWriter,
+    mut outcome: impl FnMut(AckOutcome),
+) {
+    let consumption = broker.leases.find(group, topic);
+    let mut book = consumption.as_ref().and_then(|found| found.lock());
+    let mut frees_queue = false;
+    for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
+        let PoppedMessageId { queue, batch, .. } = run[0];
+        let Some(leases) = book.as_mut().and_then(|book| book.queues.get_mut(&queue)) else {
+            run.iter().for_each(|_| outcome(AckOutcome::NotHeld));
+            continue;
+        };
+        let mut released = 0;
+        for message in run {
+            outcome(match leases.release(batch, message.offset) {
+                Some(PopLeaseChange::Released { messages, .. }) => {
+                    released |= messages;
+                    AckOutcome::Released
+                }
+                _ if leases.has_ended(message.offset) => AckOutcome::EndedBefore,
+                _ => AckOutcome::NotHeld,
+            });
+        }
+        if released != 0 {
+            let change = PopLeaseChange::Released {
+                id: batch,
+                messages: released,
+            };
+            let was_ordered = leases.is_ordered();
+            leases.apply(&change);
+            writer.push(group, topic, queue, &change);
+            commit(broker, group, topic, queue, leases);
+            frees_queue |= was_ordered && leases.batches() == 0;
+        }
     }
-    true
+    drop(book);
+    if frees_queue {
+        broker.held.wake_pop(topic, group);
+    }
+}
+
+/// [`extend`] for a consumer.
+pub(crate) fn change_invisible_time(
+    broker: &BrokerState,
+    request: &Authorized<ConsumeRequest<'_>>,
+    message: PoppedMessageId,
+    invisible_ms: i64,
+    writer: &mut PopLeaseRecordWriter,
+) -> Option<PopBatchId> {
+    extend(
+        broker,
+        &LeasedMessageRef::of(request, message),
+        invisible_ms,
+        writer,
+    )
 }
 
 /// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not
 /// on lease with this handle.
-pub(crate) fn extend(
+pub(super) fn extend(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
     invisible_ms: i64,
@@ -89,31 +202,25 @@ pub(crate) fn extend(
     Some(id)
 }
 
-/// Whether the message is on lease with this handle.
-pub(crate) fn is_held(broker: &BrokerState, claim: &LeasedMessageRef<'_>) -> bool {
-    is(broker, claim, |leases| {
-        leases.release(claim.batch, claim.offset).is_some()
-    })
-}
-
-/// Whether a message that was on lease was acknowledged.
-pub(crate) fn is_acknowledged(broker: &BrokerState, claim: &LeasedMessageRef<'_>) -> bool {
-    is(broker, claim, |leases| leases.has_ended(claim.offset))
-}
-
-/// Whether this is so for the queue of the message. It is not if nobody has popped from there.
-fn is(
+/// The position in the log of a message that is on lease with this handle. May read from disk.
+pub(crate) fn position_if_held(
     broker: &BrokerState,
-    claim: &LeasedMessageRef<'_>,
-    so: impl FnOnce(&QueuePopLeases) -> bool,
-) -> bool {
-    let Some(consumption) = broker.leases.find(claim.group, claim.topic) else {
-        return false;
-    };
-    let book = consumption.lock();
-    book.as_ref()
-        .and_then(|book| book.queues.get(&claim.queue))
-        .is_some_and(so)
+    request: &Authorized<ConsumeRequest<'_>>,
+    PoppedMessageId {
+        queue,
+        batch,
+        offset,
+    }: PoppedMessageId,
+) -> Option<i64> {
+    let consumption = broker.leases.find(&request.group, &request.topic)?;
+    consumption
+        .lock()?
+        .queues
+        .get(&queue)?
+        .release(batch, offset)?;
+    let stored = queue.source.topic(&request.group, &request.topic);
+    let bytes = record_at(broker, &stored, queue.id, offset)?;
+    Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)
 }
 
 /// Puts what is left of a batch on lease for this time from now on. Its handles stay valid.
@@ -167,14 +274,20 @@ pub(super) fn restart(
     }
 }
 
+/// Waits a limited time until a new master has read the leases.
+pub(crate) async fn loaded(broker: &BrokerState) {
+    if !broker.leases.is_loaded() {
+        let _ = timeout(LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
+    }
+}
+
 /// Blocks until a new master has read the leases. A reset or a deletion before that would miss
 /// them, and they would come back.
 pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
     let is_ready = || broker.leases.is_loaded() || !broker.node.is_master();
     if !is_ready() {
         broker.node.clock.wait(&is_ready, &mut || {
-            let loaded = async { timeout(LOAD_TIMEOUT, broker.leases.wait_loaded()).await };
-            let _ = broker.pools.blocking.wait(loaded);
+            broker.pools.blocking.wait(loaded(broker));
         });
     }
     let remark = "the leases of popped messages are being read from the log";
@@ -250,6 +363,20 @@ pub(crate) fn store(
     append_leases(broker, &topic, &writer.take()).map(Some)
 }
 
+/// The same for the changes of consumers. Their responses wait like those of sends, but never for a
+/// slave that is away.
+pub(crate) fn store_for_response(
+    broker: &BrokerState,
+    writer: &mut PopLeaseRecordWriter,
+) -> Result<DurabilityTarget, RequestError> {
+    let mut target = DurabilityTarget::nothing(broker);
+    if let Some(appended) = store(broker, writer).map_err(|error| refusal(&error))? {
+        (target.level, _) = broker.ack_level(&broker.node.config(), false, appended.end);
+        target.end = appended.end;
+    }
+    Ok(target)
+}
+
 /// The response if leases cannot be stored.
 pub(crate) fn refusal(error: &PutError) -> RequestError {
     let code = match error {
@@ -261,7 +388,7 @@ pub(crate) fn refusal(error: &PutError) -> RequestError {
 }
 
 /// The record at an offset of a queue. May read from disk.
-pub(crate) fn record_at(
+pub(super) fn record_at(
     broker: &BrokerState,
     topic: &str,
     queue_id: i32,

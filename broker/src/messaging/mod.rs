@@ -4,16 +4,21 @@
 
 mod checkpoints;
 pub(crate) mod compaction;
+pub(crate) mod end_transaction;
+pub(crate) mod forward;
 pub mod group_commit;
 pub(crate) mod half_queue;
 pub(crate) mod inner;
 pub(crate) mod leases;
 pub(crate) mod pop;
+pub(crate) mod pop_request;
 pub(crate) mod properties;
 pub(crate) mod pull;
 pub(crate) mod put;
+pub(crate) mod recall;
 pub(crate) mod retries;
 pub(crate) mod revive;
+pub(crate) mod send_back;
 pub(crate) mod subscription;
 pub(crate) mod timers;
 pub(crate) mod transaction_check;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
+use broker_core::ack::SendAckLevel;
 use broker_core::filter::SubscriptionFilter;
 use broker_core::longpolling::{SuspendedPopCriteria, SuspendedPopGuard};
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
@@ -27,6 +28,7 @@ use store::{
 };
 use tokio::sync::oneshot;
 
+use super::group_commit::DurabilityTarget;
 use super::inner::{append, own_topic, queue_of};
 use super::leases;
 use super::put::busy;
@@ -74,10 +76,8 @@ pub(crate) struct PopResult {
     pub(crate) records: BytesMut,
     /// Their part of the memory budget, unless they are small. It must go with the response.
     pub(crate) memory: Option<MemoryReservation>,
-    /// End of the leases in the log. The response waits until the log is written up to here.
-    pub(crate) end: u64,
-    /// The value of `PendingSendAckTable::epoch` before the leases were appended.
-    pub(crate) era: u64,
+    /// The response waits until the leases are in the log.
+    pub(crate) target: DurabilityTarget,
 }
 
 /// The messages from one queue.
@@ -226,6 +226,7 @@ pub(crate) fn release_undelivered(
     if let Err(error) = leases::store(broker, &mut writer) {
         tracing::debug!(%error, "messages of a consumer that has gone stay on lease");
     }
+    broker.store.drive();
 }
 
 /// Looks for messages in memory and hands them out.
@@ -853,8 +854,11 @@ impl<'a> PopCollector<'a> {
             parts: self.parts,
             records: self.records,
             memory: self.memory.take(),
-            end,
-            era,
+            target: DurabilityTarget {
+                level: SendAckLevel::Confirmed,
+                end,
+                era,
+            },
         }))
     }
 }

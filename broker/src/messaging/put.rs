@@ -5,7 +5,6 @@
 //! A message is only appended to the log's memory here. The caller writes it together with the
 //! others of the same turn ([`super::group_commit`]).
 
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,7 +22,7 @@ use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{batch_messages, push_property, set_property};
 use protocol::response_code;
 use protocol::send::SendHeader;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::inner::{append, queue_of, system_topic};
@@ -33,6 +32,7 @@ use super::properties::{
 };
 use super::timers::{DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target};
 use super::transactions;
+use crate::authorization::{AccessControlled, AclResources, Authorized, published};
 use crate::request_error::RequestError;
 
 /// Upstream's limit: the length field is a signed 16-bit integer.
@@ -48,16 +48,26 @@ const TRANSACTION_BITS: i32 = 0xC;
 /// A request of a producer: one message, or a batch of messages in one body.
 #[derive(Clone, Copy)]
 pub(crate) struct ProducerSendRequest<'a> {
+    /// The request's code; a gRPC call counts as SEND_MESSAGE_V2.
+    pub(crate) code: i32,
     pub(crate) header: &'a SendHeader<'a>,
     pub(crate) body: &'a [u8],
     /// Whether the body is a batch.
     pub(crate) batch: bool,
     /// Whether the `maxReconsumeTimes` of the header is used.
     pub(crate) limits_retries: bool,
-    /// The producer's address.
-    pub(crate) born_host: SocketAddr,
     /// Bytes of this connection's requests that are not answered yet.
     pub(crate) in_flight: usize,
+}
+
+impl AccessControlled for ProducerSendRequest<'_> {
+    fn code(&self) -> i32 {
+        self.code
+    }
+
+    fn resources(&self) -> AclResources<'_> {
+        smallvec![published(&self.header.topic)]
+    }
 }
 
 /// The result for a message that was appended but is not written yet.
@@ -139,7 +149,7 @@ impl<'a> MessageAppender<'a> {
     pub(crate) fn put(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &ProducerSendRequest<'_>,
+        sent: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = sent.header;
         if let Err((code, remark)) = self.broker.accepts_sends() {
@@ -166,7 +176,8 @@ impl<'a> MessageAppender<'a> {
             id if id >= queues => {
                 return Err(RequestError::system_error(format!(
                     "request queueId[{id}] is illegal, topic[{}] has {queues} queues, producer: {}",
-                    header.topic, sent.born_host
+                    header.topic,
+                    sent.principal().address()
                 )));
             }
             id if id < 0 => scratch.random_below(topic.config.write_queue_nums),
@@ -193,7 +204,7 @@ impl<'a> MessageAppender<'a> {
     fn put_one(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &ProducerSendRequest<'_>,
+        sent: &Authorized<ProducerSendRequest<'_>>,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
@@ -309,7 +320,7 @@ impl<'a> MessageAppender<'a> {
             // enter any queue.
             sys_flag: header.sys_flag & !TRANSACTION_BITS,
             born_timestamp: header.born_timestamp,
-            born_host: sent.born_host,
+            born_host: sent.principal().address(),
             store_host: self.broker.node.store_host(),
             reconsume_times: header.reconsume_times,
             prepared_transaction_offset: 0,
@@ -365,7 +376,7 @@ impl<'a> MessageAppender<'a> {
     fn put_batch(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &ProducerSendRequest<'_>,
+        sent: &Authorized<ProducerSendRequest<'_>>,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
@@ -458,7 +469,7 @@ impl<'a> MessageAppender<'a> {
                 flag: inner.flag,
                 sys_flag: header.sys_flag,
                 born_timestamp: header.born_timestamp,
-                born_host: sent.born_host,
+                born_host: sent.principal().address(),
                 store_host: self.broker.node.store_host(),
                 reconsume_times: header.reconsume_times,
                 prepared_transaction_offset: 0,
@@ -509,7 +520,7 @@ impl<'a> MessageAppender<'a> {
     /// The topic of the message. It is created if it does not exist and may be created.
     fn destination(
         &self,
-        sent: &ProducerSendRequest<'_>,
+        sent: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<ResolvedTopic<'a>, RequestError> {
         let header = sent.header;
         let name = &*header.topic;
@@ -542,7 +553,7 @@ impl<'a> MessageAppender<'a> {
             unit_mode: header.unit_mode,
         };
         let topics = &self.broker.metadata.topics;
-        let made = topics.create_in_send(request, sent.born_host);
+        let made = topics.create_in_send(request, sent.principal().address());
         if let Some(topic) = made.map_err(|e| self.map_metadata_error(e))? {
             return Ok(ResolvedTopic::Made(topic));
         }
@@ -572,7 +583,7 @@ impl<'a> MessageAppender<'a> {
     /// The dead-letter topic, if the message was retried too often.
     fn dead_letter(
         &self,
-        sent: &ProducerSendRequest<'_>,
+        sent: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<Option<Arc<Topic>>, RequestError> {
         let header = sent.header;
         let Some(group) = header.topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) else {
@@ -676,6 +687,19 @@ impl<'a> MessageAppender<'a> {
             }
         }
     }
+}
+
+/// Waits until a topic that a send has just created is saved and registered at the name servers, as
+/// upstream does. Returns the position in the log that the response must also wait for, or `None` if
+/// the message is stored but a crash could take its topic.
+pub(crate) async fn wait_for_new_topic(broker: &BrokerState, topic: &Topic) -> Option<u64> {
+    // In a dledger group the message is behind its topic in the same log. If the topic's outcome is
+    // unknown, so is the message's, and the message's response reports it. In the other modes the
+    // topic's record may come second.
+    let since = broker.metadata.agreement.current_version();
+    let end = broker.wait_for_metadata(since).await.unwrap_or(Some(0))?;
+    topic.set_registered();
+    Some(end)
 }
 
 pub(super) fn busy() -> RequestError {

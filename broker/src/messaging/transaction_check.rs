@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::client::ClientSession;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 use broker_core::transaction::{
@@ -584,7 +585,7 @@ impl TransactionCheckService {
         if self.state.half_messages.is_finished(half.offset) {
             return false;
         }
-        let ProducerAvailability::Ready(connection) = self.producer(half, times) else {
+        let ProducerAvailability::Ready(producer) = self.producer(half, times) else {
             tracing::debug!(
                 group = half.group,
                 "no producer is there to be asked for an open transaction"
@@ -614,6 +615,10 @@ impl TransactionCheckService {
             tracing::warn!(%error, "a half message cannot be sent to its producer");
             return false;
         }
+        let connection = match producer {
+            ProducerChannel::Remoting(connection) => connection,
+            ProducerChannel::Grpc(session) => return session.check_transaction(&body),
+        };
         let unique_key = half.unique_key().map(str::to_owned);
         let id = MessageId {
             host: place.store_host,
@@ -642,17 +647,20 @@ impl TransactionCheckService {
         let turn = half.offset.origin.wrapping_add(times.into());
         let turn = usize::try_from(turn).unwrap_or(0);
         let members = clients.producers.connections_from(half.group, turn);
-        let open: Vec<Arc<Connection>> = members
-            .into_iter()
-            .filter_map(|id| clients.connections.get(id))
-            .filter(|connection| connection.is_open())
-            .collect();
-        let is_any = !open.is_empty();
-        match open.into_iter().find(|one| one.unsent_bytes() < MAX_UNREAD) {
-            Some(connection) => ProducerAvailability::Ready(connection),
-            None if is_any => ProducerAvailability::Busy,
-            None => ProducerAvailability::Absent,
+        let mut found = ProducerAvailability::Absent;
+        for id in members {
+            if let Some(session) = clients.connections.session(id) {
+                return ProducerAvailability::Ready(ProducerChannel::Grpc(session));
+            }
+            match clients.connections.get(id).filter(|one| one.is_open()) {
+                Some(one) if one.unsent_bytes() < MAX_UNREAD => {
+                    return ProducerAvailability::Ready(ProducerChannel::Remoting(one));
+                }
+                Some(_) => found = ProducerAvailability::Busy,
+                None => {}
+            }
         }
+        found
     }
 }
 
@@ -671,9 +679,14 @@ struct HalfMessagePosition {
     store_host: SocketAddr,
 }
 
+enum ProducerChannel {
+    Remoting(Arc<Connection>),
+    Grpc(Arc<dyn ClientSession>),
+}
+
 /// The producer of a group that can be asked, if any.
 enum ProducerAvailability {
-    Ready(Arc<Connection>),
+    Ready(ProducerChannel),
     /// All producers of the group have too many unread bytes.
     Busy,
     Absent,

@@ -1,10 +1,14 @@
-//! A thread that goes on until it is told to stop.
+//! Threads: one that goes on until it is told to stop, and those for requests that may block.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use broker_core::BrokerState;
 use parking_lot::Mutex;
+
+use crate::request_error::{RequestError, busy};
 
 /// Starts and stops one thread, as often as needed.
 pub(crate) struct ServiceThread {
@@ -57,4 +61,25 @@ impl ServiceThread {
     pub(crate) fn stopped(&self) -> &AtomicBool {
         &self.stopped
     }
+}
+
+/// Runs a request on a thread that may block. It goes on if the caller stops waiting.
+///
+/// # Errors
+///
+/// Those of `work`, and `SYSTEM_BUSY` if too many requests wait for a thread.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    broker: &Arc<BrokerState>,
+    work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
+) -> Result<T, RequestError> {
+    let (state, (sender, result)) = (Arc::clone(broker), tokio::sync::oneshot::channel());
+    if !broker
+        .pools
+        .blocking
+        .run(move || drop(sender.send(work(&state))))
+    {
+        return Err(busy());
+    }
+    let failed = |_| Err(RequestError::system_error("the request has failed"));
+    result.await.unwrap_or_else(failed)
 }

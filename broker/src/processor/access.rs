@@ -1,95 +1,30 @@
-//! Access control: what each request needs, and the check before it is served.
+//! Access control of remoting requests: their signatures, and what each request needs that has no
+//! type of its own (see [`crate::authorization`]).
 //!
 //! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each. The decision itself
 //! is in [`broker_core::access`].
 
 use std::borrow::Cow;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use broker_core::BrokerState;
-use broker_core::access::plain::PlainAcl;
-use broker_core::access::{
-    AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
-};
-use broker_core::metadata::users::UserManager;
-use parking_lot::Mutex;
+use broker_core::access::{AclActionSet, AclCheckRequest, AclResource, AclResourceType};
 use protocol::body::{
-    BatchAckMessageRequestBody, CreateTopicListRequestBody, HeartbeatData, LockBatchRequestBody,
-    SubscriptionGroupConfig, SubscriptionGroupList,
+    CreateTopicListRequestBody, LockBatchRequestBody, SubscriptionGroupConfig,
+    SubscriptionGroupList,
 };
-use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use protocol::{RemotingHeaderView, json, request_code as code, response_code};
+use protocol::{RemotingHeaderView, json, request_code as code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 use remoting::signature::{SignedRequest, SigningKey};
-use tokio_util::sync::CancellationToken;
 
 use super::handler::RequestError;
 use super::routes;
+use crate::authorization::{
+    Authorizer, ClientProtocol, PRINCIPAL_ADDRESS, PRINCIPAL_USER, Principal, UnverifiedCaller,
+    audit, of_topic, resource,
+};
 
-/// Interval in which the files with accounts are checked for changes.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk
-/// with them.
-const LINES_PER_SECOND: u32 = 100;
 /// Stands for a topic or group that a request should name but does not.
 const UNNAMED: &str = "*";
-
-/// What decides who may send which request.
-#[derive(Clone)]
-pub(crate) enum Authorizer {
-    /// The accounts of `plain_acl.yml`.
-    Plain(Arc<PlainAcl>),
-    /// The users of 5.3, and the name of this cluster.
-    Users(Arc<UserManager>, Arc<str>),
-}
-
-impl Authorizer {
-    /// What is configured; `None` if everybody may send everything.
-    pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
-        let settings = &broker.node.settings.raw;
-        match &broker.node.acl {
-            Some(acl) => Some(Self::Plain(Arc::clone(acl))),
-            None => settings.authentication_enabled.then(|| {
-                let users = Arc::clone(&broker.metadata.users);
-                Self::Users(users, settings.broker_cluster_name.as_str().into())
-            }),
-        }
-    }
-
-    /// The numbers of refused requests.
-    pub(crate) fn denials(&self) -> &AclDenialCounters {
-        match self {
-            Self::Plain(acl) => &acl.refusals,
-            Self::Users(users, _) => &users.refusals,
-        }
-    }
-
-    /// Differs from that of all accounts that were in force before.
-    fn generation(&self) -> u64 {
-        match self {
-            Self::Plain(acl) => acl.accounts().generation(),
-            Self::Users(users, _) => users.generation(),
-        }
-    }
-
-    /// Decides about a request. The closures are called only if the decision depends on them.
-    fn authorize<'a>(
-        &self,
-        request: i32,
-        from: IpAddr,
-        user: Option<&str>,
-        is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> AclCheckRequest<'a>,
-    ) -> Result<(), AccessDenied> {
-        match self {
-            Self::Plain(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
-            Self::Users(users, _) => users.authorize(request, from, user, is_signed, wanted),
-        }
-    }
-}
 
 /// Where a request names topics and groups.
 #[derive(Clone, Copy)]
@@ -116,6 +51,7 @@ pub(super) struct RequiredPermission {
     only_users: bool,
     /// Brokers send it to each other all the time, so only refusals are in the audit log.
     between_brokers: bool,
+    typed: bool,
 }
 
 impl RequiredPermission {
@@ -136,6 +72,7 @@ impl RequiredPermission {
         everybody: false,
         only_users: false,
         between_brokers: false,
+        typed: false,
     };
 
     /// One of our own requests between brokers: it needs a super user, or `admin: true`.
@@ -150,6 +87,16 @@ impl RequiredPermission {
         everybody: true,
         ..Self::SUPER_USER
     };
+
+    /// The handler decodes it into a typed request, and authorizes that.
+    pub(super) const TYPED: Self = Self {
+        typed: true,
+        ..Self::ACCOUNT
+    };
+
+    pub(super) const fn is_typed(&self) -> bool {
+        self.typed
+    }
 
     /// On each topic that it names, one of these.
     pub(super) const fn topic(actions: AclActionSet) -> Self {
@@ -329,50 +276,6 @@ impl RequiredPermission {
     }
 }
 
-/// A retry topic counts as its group, and who may consume may also send to it.
-fn resource(kind: AclResourceType, name: Cow<'_, str>, actions: AclActionSet) -> AclResource<'_> {
-    let group = name
-        .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
-        .map(str::to_owned);
-    match group {
-        Some(group) => AclResource {
-            kind: AclResourceType::Group,
-            name: group.into(),
-            actions: if actions.intersects(AclActionSet::PUB) {
-                AclActionSet::SUB
-            } else {
-                actions
-            },
-        },
-        None => AclResource {
-            kind,
-            name,
-            actions,
-        },
-    }
-}
-
-/// A topic that a request names, and the group that it names. Consumers that pop have a retry topic
-/// for each topic, `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
-fn of_topic<'a, 'b>(
-    name: Cow<'a, str>,
-    actions: AclActionSet,
-    group: impl FnOnce() -> Option<Cow<'b, str>>,
-) -> AclResource<'a> {
-    if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
-        && let Some(group) = group()
-        && let Some(topic) = rest.strip_prefix(&*group)
-        && let Some(topic) = topic.strip_prefix(['_', '+'])
-    {
-        return resource(
-            AclResourceType::Topic,
-            Cow::Owned(topic.to_owned()),
-            actions,
-        );
-    }
-    resource(AclResourceType::Topic, name, actions)
-}
-
 /// Whether requests with this code name their fields by letters.
 fn has_short_field_names(request: i32) -> bool {
     matches!(
@@ -392,35 +295,12 @@ fn group(needs: &RequiredPermission, name: String) -> AclResource<'static> {
     resource(AclResourceType::Group, name.into(), needs.group)
 }
 
-pub(super) fn of_heartbeat(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
-    let heartbeat: HeartbeatData = json::from_slice(body)?;
-    let mut all = Vec::new();
-    for consumer in heartbeat.consumer_data_set {
-        let topics = consumer.subscription_data_set.into_iter();
-        all.extend(topics.map(|subscription| topic(needs, subscription.topic)));
-        all.push(group(needs, consumer.group_name));
-    }
-    Ok(all)
-}
-
 pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
     let lock: LockBatchRequestBody = json::from_slice(body)?;
     let queues = lock.mq_set.into_iter();
     let mut all: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
     all.push(group(needs, lock.consumer_group));
     Ok(all)
-}
-
-pub(super) fn of_batch_ack(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
-    let body: BatchAckMessageRequestBody = json::from_slice(body)?;
-    let acks = body.acks.into_iter();
-    Ok(acks
-        .flat_map(|ack| {
-            let named = || Some(Cow::Borrowed(ack.consumer_group.as_str()));
-            let topic = of_topic(ack.topic.into(), needs.topic, named);
-            [topic, group(needs, ack.consumer_group)]
-        })
-        .collect())
 }
 
 pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
@@ -444,181 +324,65 @@ pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyA
         .collect())
 }
 
-/// The last send that was permitted on a connection. The next one to the same topic needs no other
-/// look at the permissions, but its signature is checked like every other.
-#[derive(Default)]
-pub(super) struct CachedSendPermission {
-    accounts: u64,
-    user: String,
-    topic: Vec<u8>,
-}
-
-impl CachedSendPermission {
-    /// Whether this is the same user and topic, and the accounts have not changed.
-    fn repeats(&self, accounts: u64, user: &str, topic: &[u8]) -> bool {
-        self.accounts == accounts && self.topic == topic && self.user == user
-    }
-}
-
-/// Decides whether a request may be served. `is_within`: it comes from this process, which has
-/// checked the signature of another request.
-pub(super) fn check(
+/// Finds out who has sent a request. `previous` is the principal of the connection's last request.
+pub(super) fn authenticate(
     guard: &Authorizer,
     connection: &Connection,
-    permitted: &mut CachedSendPermission,
+    previous: &mut Option<Principal>,
     request: &RemotingRequestView<'_>,
-    is_within: bool,
-    is_group: &dyn Fn(&str) -> bool,
-) -> Result<(), RequestError> {
-    let request_code = request.header.code;
-    let needs = routes::needs(request_code);
+) -> Result<Principal, RequestError> {
     let mut signed = SignedRequest::read(&request.header, request.body);
     let user = signed.access_key();
-    let user = user.as_deref();
-    let version = guard.generation();
-    let topic = match request_code {
-        code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => signed.field("b"),
-        code::SEND_MESSAGE => signed.field("topic"),
-        _ => None,
+    let caller = UnverifiedCaller {
+        protocol: ClientProtocol::Remoting,
+        address: connection.peer(),
+        user: user.as_deref(),
     };
-    let topic = topic.map(|topic| topic.raw());
-    let is_known =
-        topic.is_some_and(|topic| permitted.repeats(version, user.unwrap_or_default(), topic));
-    let decided = guard.authorize(
-        request_code,
-        connection.peer().ip(),
-        user,
-        |secret| is_within || signed.is_signed_by(secret),
-        || {
-            if is_known {
-                AclCheckRequest::default()
-            } else {
-                needs.access_request(guard, is_group, &request.header, request.body)
-            }
-        },
-    );
-    if !is_known
-        && decided.is_ok()
-        && let (Some(user), Some(topic)) = (user, topic)
-    {
-        *permitted = CachedSendPermission {
-            accounts: version,
-            user: user.to_owned(),
-            topic: topic.to_vec(),
-        };
+    let code = request.header.code;
+    let is_signed = |secret: &SigningKey| signed.is_signed_by(secret);
+    let peer = guard.authenticate(code, caller, is_signed, previous.as_ref())?;
+    previous.replace(peer.clone());
+    match signed.field(PRINCIPAL_ADDRESS) {
+        None => Ok(peer),
+        Some(address) => {
+            let user = signed.field(PRINCIPAL_USER).map(|user| user.to_cow());
+            peer.delegate(&address.to_cow(), user.as_deref())
+        }
     }
-    let told = (needs.is_administrative() || decided.is_err()).then(|| {
-        let wanted = needs.named(&request.header, request.body);
+}
+
+/// Decides whether a request may be served, by its row in the table of requests.
+pub(super) fn check(
+    guard: &Authorizer,
+    principal: &Principal,
+    request: &RemotingRequestView<'_>,
+    is_group: &dyn Fn(&str) -> bool,
+) -> Result<(), RequestError> {
+    let (header, body) = (&request.header, request.body);
+    let needs = routes::needs(header.code);
+    if needs.is_typed() {
+        return Ok(());
+    }
+    let named = || {
+        let wanted = needs.named(header, body);
         let mut names: Vec<_> = wanted.resources.into_iter().map(|r| r.name).collect();
         // Requests about users and their permissions.
         for field in ["username", "subject"] {
-            names.extend(signed.field(field).map(|name| name.to_cow()));
+            names.extend(header.ext_get(field));
         }
         names.join(",")
-    });
-    if let Some(named) = told {
-        let what = (code::name(request_code), request_code);
-        audit(connection.peer(), user, what, &named, &decided);
-    }
-    let refused = match guard {
-        Authorizer::Plain(_) if !is_within => response_code::SYSTEM_ERROR,
-        _ => response_code::NO_PERMISSION,
     };
-    decided.map_err(|denied| {
-        guard.denials().count(&denied);
-        RequestError::new(refused, denied.to_string())
-    })
-}
-
-/// Checks who sends a request that is not a remoting one. What the user may do is checked
-/// afterwards, with the remoting requests that are made of it.
-pub(crate) fn refuse_unsigned(
-    guard: &Authorizer,
-    from: SocketAddr,
-    user: &str,
-    is_signed: impl FnOnce(&SigningKey) -> bool,
-) -> Result<(), AccessDenied> {
-    let decided = guard.authorize(
-        0,
-        from.ip(),
-        Some(user),
-        is_signed,
-        AclCheckRequest::default,
-    );
-    if let Err(denied) = &decided {
-        guard.denials().count(denied);
-        audit(from, Some(user), ("gRPC", 0), "", &decided);
+    let wanted = || needs.access_request(guard, is_group, header, body);
+    principal.check(header.code, wanted, named)?;
+    if needs.is_administrative() {
+        let what = (code::name(header.code), header.code);
+        audit(
+            principal.address(),
+            principal.user(),
+            what,
+            &named(),
+            &Ok(()),
+        );
     }
-    decided
-}
-
-/// Limits the lines about refusals.
-struct AclDenialLogThrottle {
-    second: Instant,
-    written: u32,
-    left_out: u64,
-}
-
-/// Writes who did what from where, and whether it was allowed.
-pub(super) fn audit(
-    from: SocketAddr,
-    user: Option<&str>,
-    (what, request): (&str, i32),
-    named: &str,
-    decided: &Result<(), AccessDenied>,
-) {
-    static LINES: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
-    let user = user.unwrap_or("-");
-    let Err(denied) = decided else {
-        return tracing::info!(user, %from, what, code = request, on = named, "audit: allowed");
-    };
-    let now = Instant::now();
-    let left_out = {
-        let mut lines = LINES.lock();
-        let lines = lines.get_or_insert(AclDenialLogThrottle {
-            second: now,
-            written: 0,
-            left_out: 0,
-        });
-        if now.duration_since(lines.second) >= Duration::from_secs(1) {
-            (lines.second, lines.written) = (now, 0);
-        }
-        if lines.written >= LINES_PER_SECOND {
-            lines.left_out += 1;
-            return;
-        }
-        lines.written += 1;
-        std::mem::take(&mut lines.left_out)
-    };
-    tracing::warn!(
-        user,
-        %from,
-        what,
-        code = request,
-        on = named,
-        left_out,
-        "audit: refused: {denied}"
-    );
-}
-
-/// Reads the accounts again when their files change.
-pub(crate) async fn watch_accounts(acl: Arc<PlainAcl>, stop: CancellationToken) {
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-        let reading = Arc::clone(&acl);
-        match tokio::task::spawn_blocking(move || reading.refresh()).await {
-            Ok(Ok(true)) => {
-                tracing::info!(
-                    accounts = acl.accounts().len(),
-                    "the accounts were read again"
-                );
-            }
-            Ok(Ok(false)) => {}
-            Ok(Err(error)) => tracing::error!("{error}; the previous accounts stay in force"),
-            Err(error) => tracing::error!(%error, "the accounts could not be checked"),
-        }
-    }
+    Ok(())
 }

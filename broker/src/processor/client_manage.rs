@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::access::{AclActionSet, AclResourceType};
 use broker_core::client::ClientChannelInfo;
 use broker_core::metadata::topic::perm;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
@@ -12,6 +13,9 @@ use protocol::{RemotingCommand, request_code};
 use remoting::connection::Connection;
 
 use super::handler::{ExtFieldAccess, RequestHandlerResult, body, ok};
+use crate::authorization::{
+    AccessControlled, AclResources, Authorized, Principal, joined, resource,
+};
 use crate::messaging::subscription;
 
 /// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is
@@ -20,9 +24,10 @@ use crate::messaging::subscription;
 pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let heartbeat: HeartbeatData = body(request)?;
+    let heartbeat = principal.authorize(body::<HeartbeatData>(request)?)?;
     let info = ClientChannelInfo {
         connection: connection.id(),
         peer: connection.peer(),
@@ -32,6 +37,34 @@ pub(crate) fn heartbeat(
         last_update: broker.node.clock.monotonic(),
     };
     broker.clients.connections.insert(connection);
+    register(broker, &heartbeat, &info);
+    ok()
+}
+
+impl AccessControlled for HeartbeatData {
+    fn code(&self) -> i32 {
+        request_code::HEART_BEAT
+    }
+
+    fn resources(&self) -> AclResources<'_> {
+        let mut all = AclResources::new();
+        for consumer in &self.consumer_data_set {
+            all.extend(consumer.subscription_data_set.iter().map(|subscription| {
+                let topic = subscription.topic.as_str().into();
+                resource(AclResourceType::Topic, topic, AclActionSet::SUB)
+            }));
+            all.push(joined(&consumer.group_name));
+        }
+        all
+    }
+}
+
+/// Adds a client of either protocol to its groups.
+pub(crate) fn register(
+    broker: &Arc<BrokerState>,
+    heartbeat: &Authorized<HeartbeatData>,
+    info: &ClientChannelInfo,
+) {
     for data in &heartbeat.consumer_data_set {
         register_consumer(broker, data, info.clone());
     }
@@ -41,7 +74,6 @@ pub(crate) fn heartbeat(
             .producers
             .register(&data.group_name, info.clone());
     }
-    ok()
 }
 
 fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: ClientChannelInfo) {
@@ -80,6 +112,7 @@ fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: Clien
 pub(crate) fn unregister_client(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
+    _: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let producer_group = request.text_or_blank("producerGroup");
@@ -123,8 +156,11 @@ pub(crate) fn check_client_config(
     ok()
 }
 
-/// Removes the clients of a closed connection.
+/// Removes the clients and the waiting requests of a closed connection or gRPC session.
 pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
+    broker.held.closed(connection);
+    broker.held.wake_pops_of(connection);
+    broker.node.connection_closed();
     broker.clients.connections.remove(connection);
     broker.clients.producers.connection_closed(connection);
     for group in broker.clients.consumers.connection_closed(connection) {
@@ -150,9 +186,7 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
         .into_iter()
         .chain(broker.clients.producers.expire(oldest))
     {
-        if let Some(connection) = broker.clients.connections.get(id) {
-            connection.close();
-        }
+        broker.clients.connections.close(id);
     }
     broker.clients.locks.remove_expired(now);
 }

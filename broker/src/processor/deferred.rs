@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_core::BrokerState;
-use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckPayload};
+use broker_core::ack::{PendingSendAck, SendAck, SendAckPayload};
 use bytes::BytesMut;
 use protocol::command::DetachedReplyTarget;
 use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
-use crate::messaging::group_commit::SendAckWriter;
+use crate::messaging::group_commit::{DurabilityTarget, SendAckWriter};
 
 /// What the response repeats from its request.
 #[derive(Clone, Copy)]
@@ -30,14 +30,9 @@ impl DeferredReply {
         }
     }
 
-    /// A response that waits until the log has reached `end`.
-    pub(super) fn pending(
-        &self,
-        said: SendAckPayload,
-        level: SendAckLevel,
-        end: u64,
-        era: u64,
-    ) -> PendingSendAck {
+    /// A response that waits for the log.
+    pub(super) fn pending(&self, said: SendAckPayload, target: DurabilityTarget) -> PendingSendAck {
+        let DurabilityTarget { level, end, era } = target;
         PendingSendAck {
             level,
             answer: SendAck {

@@ -15,7 +15,7 @@ mod dledger;
 mod groups;
 mod handler;
 mod maintenance;
-pub(crate) mod pop;
+mod pop;
 mod query_message;
 mod recall;
 mod relay;
@@ -45,13 +45,14 @@ use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
 
-pub(crate) use self::access::{Authorizer, refuse_unsigned, watch_accounts};
 use self::handler::{RequestError, RequestHandlerResult};
 pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestCodeHandler, RequestDispatchEntry};
+use crate::authorization::{Authorizer, Principal};
 use crate::context::BrokerServices;
 use crate::messaging::put::PutMessageBuffers;
 use crate::messaging::{pull, subscription};
+use crate::request_error::busy;
 
 impl RequestError {
     fn write(self, request: &RemotingRequestView<'_>, out: &mut BytesMut) {
@@ -95,7 +96,8 @@ pub struct ConnectionState {
     changed: pop::PendingPopLeaseChanges,
     /// Messages were appended and must be written with [`store::MessageStore::drive`].
     driven: bool,
-    permitted: access::CachedSendPermission,
+    /// The sender of the last request, if access control is on.
+    principal: Option<Principal>,
 }
 
 /// One listening port of the broker.
@@ -107,8 +109,28 @@ pub struct RequestDispatcher {
     /// Whether this is the port whose number is two below the main one. It serves everything except
     /// pulls.
     pub(crate) vip_channel: bool,
-    /// Requests come from this process, which has checked who sends them.
-    pub(crate) in_process: bool,
+}
+
+impl RequestDispatcher {
+    /// Authenticates a request, and authorizes it unless its handler does.
+    #[inline]
+    fn admit(
+        &self,
+        connection: &Connection,
+        local: &mut ConnectionState,
+        request: &RemotingRequestView<'_>,
+    ) -> Result<Principal, RequestError> {
+        let Some(guard) = &self.authorizer else {
+            return Ok(Principal::unrestricted(connection.peer()));
+        };
+        let principal = access::authenticate(guard, connection, &mut local.principal, request)?;
+        let groups = &self.context.state.metadata.groups;
+        access::check(guard, &principal, request, &|name| {
+            groups.find(name).is_some()
+        })?;
+        connection.set_identified();
+        Ok(principal)
+    }
 }
 
 impl RemotingService for RequestDispatcher {
@@ -125,26 +147,21 @@ impl RemotingService for RequestDispatcher {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        if let Some(guard) = &self.authorizer {
-            let groups = &self.context.state.metadata.groups;
-            let is_group = |name: &str| groups.find(name).is_some();
-            let permitted = &mut local.permitted;
-            if let Err(refused) = access::check(
-                guard,
-                connection,
-                permitted,
-                &request,
-                self.in_process,
-                &is_group,
-            ) {
-                // Only producers read the additional fields.
-                return refused.write_send(&self.context.state, &request, out);
-            }
-            connection.set_identified();
-        }
+        let principal = &match self.admit(connection, local, &request) {
+            Ok(principal) => principal,
+            // Only producers read the additional fields.
+            Err(refused) => return refused.write_send(&self.context.state, &request, out),
+        };
         match request.header.code {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
-                send_message::send(&self.context.state, connection, local, &request, out)
+                send_message::send(
+                    &self.context.state,
+                    connection,
+                    principal,
+                    local,
+                    &request,
+                    out,
+                )
             }
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.vip_channel => {
                 let broker = &self.context.state;
@@ -159,16 +176,35 @@ impl RemotingService for RequestDispatcher {
                     .reply_to(&request)
                     .encode(out)
             }
-            code::END_TRANSACTION => {
-                transaction::end_transaction(&self.context.state, connection, local, &request, out)
-            }
+            code::END_TRANSACTION => transaction::end_transaction(
+                &self.context.state,
+                connection,
+                principal,
+                local,
+                &request,
+                out,
+            ),
             code::POP_MESSAGE => {
-                pop::pop(&self.context.state, connection, local, &request, out);
+                pop::pop(
+                    &self.context.state,
+                    connection,
+                    principal,
+                    local,
+                    &request,
+                    out,
+                );
             }
             code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
-                pop::change_leases(&self.context.state, connection, local, &request, out);
+                pop::change_leases(
+                    &self.context.state,
+                    connection,
+                    principal,
+                    local,
+                    &request,
+                    out,
+                );
             }
-            _ => dispatch(&self.context, connection, &request, out),
+            _ => dispatch(&self.context, connection, principal, &request, out),
         }
     }
 
@@ -184,10 +220,7 @@ impl RemotingService for RequestDispatcher {
     }
 
     fn closed(&self, connection: &Arc<Connection>, _local: &mut ConnectionState) {
-        self.context.state.held.closed(connection.id());
-        self.context.state.held.wake_pops_of(connection.id());
         client_manage::connection_closed(&self.context.state, connection.id());
-        self.context.state.node.connection_closed();
     }
 }
 
@@ -198,6 +231,7 @@ const MIN_REQUEST_WEIGHT: usize = 2 * 1024;
 fn dispatch(
     context: &Arc<BrokerServices>,
     connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
@@ -221,7 +255,10 @@ fn dispatch(
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
         RequestCodeHandler::Client(serve) => {
-            let reply = reply_to(request, serve(broker, connection, &request.to_command()));
+            let reply = reply_to(
+                request,
+                serve(broker, connection, principal, &request.to_command()),
+            );
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
         RequestCodeHandler::Blocking(serve) => {
@@ -238,6 +275,12 @@ fn dispatch(
                 Ok(response)
             });
         }
+        RequestCodeHandler::Authorizing(serve) => {
+            let (state, principal) = (Arc::clone(broker), principal.clone());
+            serve_blocking(broker, connection, route, request, out, move |r| {
+                serve(&state, &principal, r)
+            });
+        }
         RequestCodeHandler::Commanding(serve) => {
             let context = Arc::clone(context);
             serve_blocking(broker, connection, route, request, out, move |r| {
@@ -250,10 +293,10 @@ fn dispatch(
                 return busy().write(request, out);
             };
             let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
-            let command = request.to_command();
+            let (principal, command) = (principal.clone(), request.to_command());
             tokio::spawn(async move {
                 let _in_flight = in_flight;
-                let answer = ask(state, asking.peer(), command.clone()).await;
+                let answer = ask(state, principal, command.clone()).await;
                 asking.send(&reply_to(&command, answer));
             });
         }
@@ -372,11 +415,4 @@ fn within_budget(
     } else {
         Err(busy())
     }
-}
-
-fn busy() -> RequestError {
-    RequestError::new(
-        response_code::SYSTEM_BUSY,
-        "[OVERLOAD]system busy, start flow control for a while",
-    )
 }

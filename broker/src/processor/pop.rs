@@ -12,16 +12,14 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broker_core::BrokerState;
-use broker_core::ack::{PendingSendAck, SendAckLevel, SendAckPayload};
-use broker_core::filter::SubscriptionFilter;
-use broker_core::metadata::topic::{LEASE_TOPIC, MAX_RETRY_TOPIC_BYTES, Topic, perm};
-use broker_core::pop::handle::{ORDERED, ReceiptHandle};
+use broker_core::ack::{PendingSendAck, SendAckPayload};
+use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
-use protocol::body::{BatchAckMessageRequestBody, BrokerData};
+use protocol::body::BatchAckMessageRequestBody;
 use protocol::command::DetachedReplyTarget;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
@@ -37,12 +35,15 @@ use remoting::server::RemotingRequestView;
 use super::ConnectionState;
 use super::deferred::{self, DeferredReply};
 use super::handler::{RequestError, RequestHandlerResult};
-use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
-use crate::messaging::leases::{self, LeasedMessageRef};
+use crate::authorization::{Authorized, Principal};
+use crate::messaging::forward::{FORWARDED, forward_to_master};
+use crate::messaging::leases::{self, PoppedMessageId};
 use crate::messaging::pop::{
     self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
 };
-use crate::messaging::subscription;
+use crate::messaging::pop_request::{
+    self, ConsumeRequest, PopOptions, handle, job, on_master, revive_queue_id, topic_of,
+};
 
 /// Value of `initMode` for a group that begins at the last message.
 const FROM_LAST: i32 = 1;
@@ -52,7 +53,7 @@ const MAX_POLL: Duration = Duration::from_secs(120);
 const TOO_LATE_MS: i64 = 500;
 /// Highest distance from the first message in a batch of acknowledgements.
 const MAX_BITS: usize = 1 << 16;
-/// Limit of the memory for the messages that one batch names: enough for about 20,000.
+/// Limit of the memory for the messages that one batch names: enough for about 100,000.
 const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
 /// Serves POP_MESSAGE. If there is no message in memory, a task of its own waits or reads from
@@ -60,6 +61,7 @@ const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
+    principal: &Principal,
     local: &mut ConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
@@ -70,7 +72,7 @@ pub(super) fn pop(
         .header()
         .map_err(RequestError::from)
         .and_then(|header: PopMessageRequestHeader| {
-            check(broker, config, &header, connection.id())
+            check(broker, config, principal, &header, connection.id())
         });
     let (job, poll) = match checked {
         Ok(checked) => checked,
@@ -79,13 +81,11 @@ pub(super) fn pop(
     let asked = DeferredReply::of(request);
     match pop::attempt(broker, &job) {
         PopAttemptOutcome::Popped(popped) => {
-            let (end, era) = (popped.end, popped.era);
+            let target = popped.target;
             let said =
                 SendAckPayload::Frame(Box::new(pop_response(broker, &job, *popped, &asked.reply)));
             local.driven = true;
-            local
-                .pending
-                .push(asked.pending(said, SendAckLevel::Confirmed, end, era));
+            local.pending.push(asked.pending(said, target));
         }
         PopAttemptOutcome::Refused(refused) => refused.write(request, out),
         PopAttemptOutcome::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
@@ -119,10 +119,10 @@ async fn wait(
             return pop::release_undelivered(broker, &job, &popped);
         }
         Ok(popped) => {
-            let (end, era) = (popped.end, popped.era);
+            let target = popped.target;
             let said =
                 SendAckPayload::Frame(Box::new(pop_response(broker, &job, popped, &asked.reply)));
-            let pending = asked.pending(said, SendAckLevel::Confirmed, end, era);
+            let pending = asked.pending(said, target);
             return deferred::respond(broker, connection, pending);
         }
         Err(EmptyPopReason::Refused(refused)) => {
@@ -135,14 +135,17 @@ async fn wait(
     connection.send(&empty_response(&job, code).reply_to(&asked.reply));
 }
 
-/// Checks a pop in the same order as upstream `PopMessageProcessor`. Returns it with the time for
-/// which it may wait.
+/// Authorizes and checks a pop. Returns it with the time for which it may wait.
 fn check(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
+    principal: &Principal,
     header: &PopMessageRequestHeader,
     connection: u64,
 ) -> Result<(ValidatedPopRequest, Duration), RequestError> {
+    let (group, topic) = (&header.consumer_group, &header.topic);
+    let request =
+        principal.authorize(ConsumeRequest::new(request_code::POP_MESSAGE, group, topic))?;
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -165,123 +168,21 @@ fn check(
         ));
     }
     let order = header.order.unwrap_or(false);
-    let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
-    let (group, topic) = (&header.consumer_group, &header.topic);
-    let mut job = job(broker, config, (group, topic), header.queue_id, attempt)?;
-    let expression = header.exp.as_deref().filter(|text| !text.is_empty());
-    if let Some(expression) = expression {
-        let kind = header.exp_type.as_deref().unwrap_or_default();
-        job.filter =
-            subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
-    }
-    job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0).max(1);
-    job.invisible_ms = header.invisible_time;
-    job.from_last = header.init_mode == FROM_LAST;
-    job.connection = connection;
+    let options = PopOptions {
+        queue_id: header.queue_id,
+        max_count: header.max_msg_nums,
+        invisible_ms: header.invisible_time,
+        filter: (
+            header.exp_type.as_deref().unwrap_or_default(),
+            header.exp.as_deref().unwrap_or_default(),
+        ),
+        from_last: header.init_mode == FROM_LAST,
+        attempt: order.then(|| header.attempt_id.as_deref().unwrap_or_default().into()),
+        connection,
+    };
+    let job = pop_request::validate(broker, config, &request, options)?;
     let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
     Ok((job, poll.min(MAX_POLL)))
-}
-
-/// A pop of this group, after the checks that all requests of this kind have in common.
-pub(crate) fn job(
-    broker: &Arc<BrokerState>,
-    config: &BrokerConfig,
-    (group, topic): (&str, &str),
-    queue_id: i32,
-    attempt: Option<Box<str>>,
-) -> Result<ValidatedPopRequest, RequestError> {
-    on_master(broker)?;
-    let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
-    if !perm::is_readable(config.broker_permission) {
-        return Err(no_permission(format!(
-            "the broker[{}] pop message is forbidden",
-            broker.node.settings.advertised
-        )));
-    }
-    let known = topic_of(broker, topic)?;
-    if !perm::is_readable(known.config.perm) {
-        return Err(no_permission(format!(
-            "the topic[{topic}] peeking message is forbidden"
-        )));
-    }
-    if queue_id >= known.config.read_queue_nums {
-        return Err(RequestError::new(
-            response_code::INVALID_PARAMETER,
-            format!(
-                "queueId[{queue_id}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{}]",
-                known.config.read_queue_nums
-            ),
-        ));
-    }
-    if store::is_light_queue(topic) {
-        return Err(no_permission(format!(
-            "{topic} is a light queue: consume it with pulls"
-        )));
-    }
-    let settings = broker
-        .metadata
-        .groups
-        .find_or_create(group, config.auto_create_subscription_group)
-        .ok_or_else(|| {
-            RequestError::new(
-                response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
-                format!("subscription group [{group}] does not exist"),
-            )
-        })?;
-    if !settings.consume_enable {
-        return Err(no_permission(format!(
-            "subscription group no permission, {group}"
-        )));
-    }
-    let forbidden = subscription::READ_FORBIDDEN_BIT;
-    if broker.metadata.groups.is_forbidden(group, topic, forbidden) {
-        return Err(no_permission(format!(
-            "the consumer group[{group}] is forbidden for topic[{topic}]"
-        )));
-    }
-    if PopTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
-        return Err(RequestError::new(
-            response_code::INVALID_PARAMETER,
-            format!(
-                "the names {group} and {topic} are too long for a retry topic, which has both in its name and may have {MAX_RETRY_TOPIC_BYTES} characters: consume with pulls, or use shorter names"
-            ),
-        ));
-    }
-    Ok(ValidatedPopRequest {
-        group: group.into(),
-        topic: known,
-        queue_id: (queue_id >= 0).then_some(queue_id),
-        max_count: MAX_BATCH,
-        invisible_ms: 0,
-        filter: SubscriptionFilter::All,
-        from_last: false,
-        attempt,
-        connection: 0,
-    })
-}
-
-fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
-    if broker.node.is_master() {
-        return Ok(());
-    }
-    let (code, remark) = broker.not_master();
-    Err(RequestError::new(code, remark))
-}
-
-fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
-    broker.metadata.topics.get(topic).ok_or_else(|| {
-        RequestError::new(
-            response_code::TOPIC_NOT_EXIST,
-            format!("topic[{topic}] not exist, apply first please!"),
-        )
-    })
-}
-
-fn revive_queue_id(job: &ValidatedPopRequest) -> i32 {
-    match job.attempt {
-        Some(_) => ORDERED,
-        None => 0,
-    }
 }
 
 /// A response without messages. Java's consumer needs the fields.
@@ -403,48 +304,14 @@ fn under_original_topic(
     body
 }
 
-/// The handle of a popped message.
-pub(crate) fn handle(
-    broker: &BrokerState,
-    job: &ValidatedPopRequest,
-    part: &PoppedQueueBatch,
-    offset: i64,
-) -> ReceiptHandle {
-    ReceiptHandle {
-        batch: part.batch,
-        invisible_ms: job.invisible_ms,
-        revive_queue_id: revive_queue_id(job),
-        queue: part.queue,
-        broker_name: broker.node.name().into(),
-        offset,
-    }
-}
+/// An authorized group and topic whose leases are changed.
+type LeaseOwner = Authorized<ConsumeRequest<'static>>;
 
-/// A message that a request names.
-struct PoppedMessageRef {
-    group: String,
-    topic: String,
-    queue: PopQueueId,
-    batch: PopBatchId,
-    offset: i64,
-}
-
-impl PoppedMessageRef {
-    fn claim(&self) -> LeasedMessageRef<'_> {
-        LeasedMessageRef {
-            group: &self.group,
-            topic: &self.topic,
-            queue: self.queue,
-            batch: self.batch,
-            offset: self.offset,
-        }
-    }
-}
-
-/// A checked request that changes leases.
+/// A request that changes leases.
 enum PopLeaseOperation {
-    Acknowledge(Vec<PoppedMessageRef>),
-    Extend(PoppedMessageRef, i64, i32),
+    Acknowledge(Vec<(LeaseOwner, Vec<PoppedMessageId>)>),
+    /// With the new invisible time, and the revive queue of the handle.
+    Extend(LeaseOwner, PoppedMessageId, i64, i32),
 }
 
 /// Changes of leases that were not stored yet, and the responses that wait for that.
@@ -459,29 +326,26 @@ pub(super) struct PendingPopLeaseChanges {
 pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
+    principal: &Principal,
     local: &mut ConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    if !broker.node.is_master() && request.header.ext_get(FORWARDED).is_none() {
-        let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-        let request = request.to_command();
-        tokio::spawn(async move {
-            let response = forward_to_master(&broker, &request).await;
-            connection.send(&response.reply_to(&request));
-        });
-        return;
-    }
-    let work = match read_work(broker, request) {
-        Ok(work) => work,
+    let code = request.header.code;
+    let work = match read_work(broker, principal, request) {
+        Ok(Some(work)) => work,
+        Ok(None) => {
+            let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+            let (principal, request) = (principal.clone(), request.to_command());
+            tokio::spawn(async move {
+                let response = forward_to_master(&broker, &principal, &request).await;
+                let response = response.unwrap_or_else(|refused| lease_refusal(code, refused));
+                connection.send(&response.reply_to(&request));
+            });
+            return;
+        }
         Err(refused) => {
-            let header = ChangeInvisibleTimeResponseHeader::default();
-            let mut response = RemotingCommand::from(refused);
-            if request.header.code == request_code::CHANGE_MESSAGE_INVISIBLETIME {
-                // Java's client reads the fields before it looks at the code.
-                response = response.with_header(&header);
-            }
-            return super::respond_inline(&response.reply_to(request), out);
+            return super::respond_inline(&lease_refusal(code, refused).reply_to(request), out);
         }
     };
     let asked = DeferredReply::of(request);
@@ -495,7 +359,7 @@ pub(super) fn change_leases(
     // Right after a start or a change of the master.
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(leases::LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
+        leases::loaded(&broker).await;
         let mut changed = PendingPopLeaseChanges::default();
         let said = work.execute(&broker, &asked.reply, &mut changed.writer);
         changed.answers.push((asked, said));
@@ -509,43 +373,18 @@ pub(super) fn change_leases(
     });
 }
 
-/// Asks the master of this group. After an election, clients still send here what concerns messages
-/// that they got here.
-async fn forward_to_master(broker: &BrokerState, request: &RemotingCommand) -> RemotingCommand {
-    let own = |data: &&BrokerData| data.broker_name == *broker.node.name();
-    let route = broker
-        .routes
-        .topic_route(request.ext("topic").unwrap_or(LEASE_TOPIC))
-        .await;
-    let master = route.as_ref().and_then(|route| {
-        let address = route.broker_datas.iter().find(own)?.broker_addrs.get(&0)?;
-        (address != broker.node.address()).then(|| address.clone())
-    });
-    let response = match master {
-        Some(master) => {
-            let passed = forwarded_request(request);
-            let response = broker
-                .masters
-                .invoke(&master, passed, FORWARD_TIMEOUT)
-                .await;
-            response.map_err(|error| error.to_string())
+fn lease_refusal(code: i32, refused: RequestError) -> RemotingCommand {
+    let response = RemotingCommand::from(refused);
+    match code {
+        // Java's client reads the fields before it looks at the code.
+        request_code::CHANGE_MESSAGE_INVISIBLETIME => {
+            response.with_header(&ChangeInvisibleTimeResponseHeader::default())
         }
-        None => Err("the group has no master at the moment".to_owned()),
-    };
-    response.unwrap_or_else(|why| {
-        let response = RemotingCommand::error(response_code::SLAVE_NOT_AVAILABLE, why);
-        match request.code {
-            // Java's client reads the fields before it looks at the code.
-            request_code::CHANGE_MESSAGE_INVISIBLETIME => {
-                response.with_header(&ChangeInvisibleTimeResponseHeader::default())
-            }
-            _ => response,
-        }
-    })
+        _ => response,
+    }
 }
 
-/// Stores the changes of a socket read in one record. The responses wait like those of sends, but
-/// never for a slave that is away.
+/// Stores the changes of a socket read in one record.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
     changed: &mut PendingPopLeaseChanges,
@@ -555,71 +394,111 @@ pub(super) fn finish(
     if changed.answers.is_empty() {
         return;
     }
-    let era = broker.acks.epoch();
-    let stored = leases::store(broker, &mut changed.writer);
-    let answers = changed.answers.drain(..);
-    let appended = match stored {
-        Ok(appended) => appended,
-        Err(error) => {
-            for (asked, _) in answers {
-                let refused = RemotingCommand::from(leases::refusal(&error));
+    let stored = leases::store_for_response(broker, &mut changed.writer);
+    for (asked, said) in changed.answers.drain(..) {
+        match &stored {
+            Ok(_) if asked.reply.oneway => {}
+            Ok(target) => pending.push(asked.pending(said, *target)),
+            Err(refused) => {
+                let refused = RemotingCommand::from(refused.clone());
                 super::respond_inline(&refused.reply_to(&asked.reply), out);
             }
-            return;
-        }
-    };
-    let (end, level) = match appended {
-        Some(appended) => {
-            let (level, _) = broker.ack_level(&broker.node.config(), false, appended.end);
-            (appended.end, level)
-        }
-        None => (0, SendAckLevel::Confirmed),
-    };
-    for (asked, said) in answers {
-        if !asked.reply.oneway {
-            pending.push(asked.pending(said, level, end, era));
         }
     }
 }
 
+/// Decodes, authorizes and checks a request. Returns `None` if it must go to the master.
 fn read_work(
     broker: &BrokerState,
+    principal: &Principal,
     request: &RemotingRequestView<'_>,
-) -> Result<PopLeaseOperation, RequestError> {
-    on_master(broker)?;
-    match request.header.code {
+) -> Result<Option<PopLeaseOperation>, RequestError> {
+    let code = request.header.code;
+    let is_served_here = || {
+        if !broker.node.is_master() && request.header.ext_get(FORWARDED).is_none() {
+            return Ok(false);
+        }
+        on_master(broker).map(|()| true)
+    };
+    let (group, stored, queue_id, offset, text, invisible_ms) = match code {
         request_code::ACK_MESSAGE => {
-            let header: AckMessageRequestHeader = request.header.header()?;
-            let named = named(
-                broker,
-                (header.consumer_group, &header.topic),
-                (header.queue_id, header.offset, 0),
-                &header.extra_info,
-            )?;
-            Ok(PopLeaseOperation::Acknowledge(vec![named.0]))
+            let h: AckMessageRequestHeader = request.header.header()?;
+            (
+                h.consumer_group,
+                h.topic,
+                h.queue_id,
+                h.offset,
+                h.extra_info,
+                None,
+            )
         }
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
-            let header: ChangeInvisibleTimeRequestHeader = request.header.header()?;
-            let (named, revive_queue_id) = named(
-                broker,
-                (header.consumer_group, &header.topic),
-                (header.queue_id, header.offset, 1),
-                &header.extra_info,
-            )?;
-            let time = header.invisible_time;
-            Ok(PopLeaseOperation::Extend(named, time, revive_queue_id))
+            let h: ChangeInvisibleTimeRequestHeader = request.header.header()?;
+            let time = Some(h.invisible_time);
+            (
+                h.consumer_group,
+                h.topic,
+                h.queue_id,
+                h.offset,
+                h.extra_info,
+                time,
+            )
         }
-        _ => batch(request.body).map(PopLeaseOperation::Acknowledge),
+        _ => {
+            let work = PopLeaseOperation::Acknowledge(batch(principal, request.body)?);
+            return Ok(is_served_here()?.then_some(work));
+        }
+    };
+    let handle = text.parse::<ReceiptHandle>();
+    let source = handle
+        .as_ref()
+        .map_or(PopTopicKind::Topic, |handle| handle.queue.source);
+    let original = source
+        .original(&group, &stored)
+        .unwrap_or(&stored)
+        .to_owned();
+    let owner = principal.authorize(ConsumeRequest::new(code, group, original))?;
+    if !is_served_here()? {
+        return Ok(None);
     }
+    check_place(
+        broker,
+        &stored,
+        queue_id,
+        offset,
+        invisible_ms.is_some().into(),
+    )?;
+    let handle = handle.map_err(|_| {
+        RequestError::system_error(format!("{text:?} is not the handle of a popped message"))
+    })?;
+    // A handle of another broker names no lease here, even if its numbers fit.
+    let is_ours = *handle.broker_name == *broker.node.name();
+    let none = PopBatchId {
+        start: -1,
+        pop_time: -1,
+    };
+    let message = PoppedMessageId {
+        queue: PopQueueId {
+            source,
+            id: queue_id,
+        },
+        batch: if is_ours { handle.batch } else { none },
+        offset,
+    };
+    Ok(Some(match invisible_ms {
+        Some(time) => PopLeaseOperation::Extend(owner, message, time, handle.revive_queue_id),
+        None => PopLeaseOperation::Acknowledge(vec![(owner, vec![message])]),
+    }))
 }
 
 /// `behind`: how far the offset must lie before the end of its queue.
-fn named(
+fn check_place(
     broker: &BrokerState,
-    (group, stored): (String, &str),
-    (queue_id, offset, behind): (i32, i64, i64),
-    handle: &str,
-) -> Result<(PoppedMessageRef, i32), RequestError> {
+    stored: &str,
+    queue_id: i32,
+    offset: i64,
+    behind: i64,
+) -> Result<(), RequestError> {
     let topic = topic_of(broker, stored)?;
     if !(0..topic.config.read_queue_nums).contains(&queue_id) {
         return Err(RequestError::new(
@@ -642,34 +521,13 @@ fn named(
             ),
         ));
     }
-    let handle: ReceiptHandle = handle.parse().map_err(|_| {
-        RequestError::system_error(format!("{handle:?} is not the handle of a popped message"))
-    })?;
-    let source = handle.queue.source;
-    let original = source.original(&group, stored).unwrap_or(stored);
-    // A handle of another broker names no lease here, even if its numbers fit.
-    let is_ours = *handle.broker_name == *broker.node.name();
-    let named = PoppedMessageRef {
-        topic: original.to_owned(),
-        queue: PopQueueId {
-            source,
-            id: queue_id,
-        },
-        batch: if is_ours {
-            handle.batch
-        } else {
-            PopBatchId {
-                start: -1,
-                pop_time: -1,
-            }
-        },
-        offset,
-        group,
-    };
-    Ok((named, handle.revive_queue_id))
+    Ok(())
 }
 
-fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
+fn batch(
+    principal: &Principal,
+    body: &[u8],
+) -> Result<Vec<(LeaseOwner, Vec<PoppedMessageId>)>, RequestError> {
     let body: BatchAckMessageRequestBody = json::from_slice(body).map_err(|error| {
         RequestError::system_error(format!("the acknowledgements cannot be read: {error}"))
     })?;
@@ -687,26 +545,32 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
             RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
         })?;
         let is_set = |at: &usize| bits[at / 8] & 1 << (at % 8) != 0;
-        for at in (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set) {
-            bytes += size_of::<PoppedMessageRef>() + ack.consumer_group.len() + ack.topic.len();
-            if bytes > MAX_BATCH_ACK_BYTES {
-                let remark = "too many acknowledgements in one request";
-                return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
-            }
-            all.push(PoppedMessageRef {
-                group: ack.consumer_group.clone(),
-                topic: ack.topic.clone(),
-                queue: PopQueueId {
-                    source,
-                    id: ack.queue_id,
-                },
-                batch: PopBatchId {
-                    start: ack.start_offset,
-                    pop_time: ack.pop_time,
-                },
-                offset: ack.start_offset.saturating_add(at as i64),
-            });
+        let (queue, batch) = (
+            PopQueueId {
+                source,
+                id: ack.queue_id,
+            },
+            PopBatchId {
+                start: ack.start_offset,
+                pop_time: ack.pop_time,
+            },
+        );
+        let message = |at: usize| PoppedMessageId {
+            queue,
+            batch,
+            offset: batch.start.saturating_add(at as i64),
+        };
+        let code = request_code::BATCH_ACK_MESSAGE;
+        let owner =
+            principal.authorize(ConsumeRequest::new(code, ack.consumer_group, ack.topic))?;
+        let set = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
+        let messages: Vec<_> = set.map(message).collect();
+        bytes += size_of::<LeaseOwner>() + size_of_val(&*messages);
+        if bytes > MAX_BATCH_ACK_BYTES {
+            let remark = "too many acknowledgements in one request";
+            return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
         }
+        all.push((owner, messages));
     }
     Ok(all)
 }
@@ -721,14 +585,14 @@ impl PopLeaseOperation {
         writer: &mut PopLeaseRecordWriter,
     ) -> SendAckPayload {
         match self {
-            Self::Acknowledge(messages) => {
-                for message in messages {
-                    leases::acknowledge(broker, &message.claim(), writer);
+            Self::Acknowledge(all) => {
+                for (owner, messages) in all {
+                    leases::acknowledge_all(broker, owner, messages, writer, |_| {});
                 }
                 SendAckPayload::Done
             }
-            Self::Extend(message, time, revive_queue_id) => {
-                let new = leases::extend(broker, &message.claim(), *time, writer);
+            Self::Extend(owner, message, time, revive_queue_id) => {
+                let new = leases::change_invisible_time(broker, owner, *message, *time, writer);
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
                     pop_time: new.map_or_else(now, |id| id.pop_time),
@@ -748,12 +612,14 @@ impl PopLeaseOperation {
 /// disk.
 pub(crate) fn peek_message(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: PeekMessageRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let config = broker.node.config();
-    let mut job = job(broker, &config, (group, topic), header.queue_id, None)?;
+    let request = principal.authorize(ConsumeRequest::new(request.code, group, topic))?;
+    let mut job = job(broker, &config, &request, header.queue_id, None)?;
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0);
     let (found, rest) = pop::peek(broker, &job);
     let (code, remark) = if found.is_empty() {
@@ -773,6 +639,7 @@ pub(crate) fn peek_message(
 /// NOTIFICATION (200054): waits until a group would get a message.
 pub(super) async fn notification(
     broker: Arc<BrokerState>,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let header: NotificationRequestHeader = request.header()?;
@@ -780,7 +647,8 @@ pub(super) async fn notification(
     let order = header.order.unwrap_or(false);
     let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
     let config = broker.node.config();
-    let job = job(&broker, &config, (group, topic), header.queue_id, attempt)?;
+    let request = principal.authorize(ConsumeRequest::new(request.code, group, topic))?;
+    let job = job(&broker, &config, &request, header.queue_id, attempt)?;
     let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
     let (has_msg, polling_full) = pop::wait_for_message(&broker, &job, poll.min(MAX_POLL)).await;
     let header = NotificationResponseHeader {

@@ -85,6 +85,17 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
         .consumers
         .group(group)
         .and_then(|members| members.find(client_id));
+    let connections = &broker.clients.connections;
+    if member
+        .as_ref()
+        .is_some_and(|member| connections.session(member.connection).is_some())
+    {
+        let remark = "clients that speak gRPC do not report this";
+        return Err(RequestError::new(
+            response_code::REQUEST_CODE_NOT_SUPPORTED,
+            remark,
+        ));
+    }
     let connection = member
         .as_ref()
         .and_then(|member| broker.clients.connections.get(member.connection));

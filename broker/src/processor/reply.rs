@@ -21,13 +21,12 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 
 use super::handler::{RequestError, RequestHandlerResult};
+use crate::messaging::forward::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
 use crate::messaging::inner::{InnerMessage, put_message};
 use crate::messaging::properties::strip_broker_properties;
 
 /// Upstream's patience with the producer.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same with another master, or a name server.
-pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// A producer that has just started sends its first heartbeat within this time. Upstream refuses a
 /// reply that is faster.
 const HEARTBEAT_WITHIN: Duration = Duration::from_secs(2);
@@ -35,18 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Upstream's remarks, which clients log.
 const PUSH_FAILED: &str = "push reply message";
 const NOT_FOUND: &str = " not found.";
-/// Marks a request that comes from another master: it goes no further. A reply is stored there.
-pub(super) const FORWARDED: &str = "passedOn";
-
-/// A copy of the request for another master.
-pub(super) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
-    let passed = RemotingCommand {
-        ext_fields: request.ext_fields.clone(),
-        body: request.body.clone(),
-        ..RemotingCommand::request(request.code)
-    };
-    passed.with_ext(FORWARDED, "true")
-}
 
 /// SEND_REPLY_MESSAGE (324, 325).
 pub(crate) async fn send_reply_message(

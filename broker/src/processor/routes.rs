@@ -5,7 +5,6 @@
 //! A new request needs a row here and a function in the file of its subject.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 
@@ -22,6 +21,7 @@ use super::{
     consumption, dledger, groups, maintenance, pop, query_message, recall, relay, reply,
     reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread, users,
 };
+use crate::authorization::Principal;
 use crate::context::BrokerServices;
 use crate::ha::{metadata_sync, peer};
 
@@ -34,14 +34,23 @@ pub(super) enum RequestCodeHandler {
     /// Directly on the connection's task. The function must not block.
     Inline(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Inline`, for requests about the connection itself.
-    Client(fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> RequestHandlerResult),
+    Client(
+        fn(
+            &Arc<BrokerState>,
+            &Arc<Connection>,
+            &Principal,
+            &RemotingCommand,
+        ) -> RequestHandlerResult,
+    ),
     /// On a thread that may block, for functions that read or write files or wait for the log.
     Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
+    /// Like `Blocking`, for functions that authorize what they decode or read.
+    Authorizing(fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that need more of the broker than its state, for example the
     /// Raft group.
     Commanding(fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult),
     /// Asks a client first.
-    Relay(fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> RequestHandlerFuture),
+    Relay(fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture),
 }
 
 /// A request code and how it is served.
@@ -79,7 +88,12 @@ impl RequestDispatchEntry {
 
     const fn client(
         code: i32,
-        serve: fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> RequestHandlerResult,
+        serve: fn(
+            &Arc<BrokerState>,
+            &Arc<Connection>,
+            &Principal,
+            &RemotingCommand,
+        ) -> RequestHandlerResult,
     ) -> Self {
         Self::new(code, RequestCodeHandler::Client(serve))
     }
@@ -91,6 +105,13 @@ impl RequestDispatchEntry {
         Self::new(code, RequestCodeHandler::Blocking(serve))
     }
 
+    const fn authorizing(
+        code: i32,
+        serve: fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult,
+    ) -> Self {
+        Self::new(code, RequestCodeHandler::Authorizing(serve)).needs(RequiredPermission::TYPED)
+    }
+
     const fn commanding(
         code: i32,
         serve: fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult,
@@ -100,7 +121,7 @@ impl RequestDispatchEntry {
 
     const fn relay(
         code: i32,
-        ask: fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> RequestHandlerFuture,
+        ask: fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture,
     ) -> Self {
         Self::new(code, RequestCodeHandler::Relay(ask))
     }
@@ -165,11 +186,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::topic(A::SUB.or(A::GET))),
     RequestDispatchEntry::blocking(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
         .needs(RequiredPermission::topic(A::GET)),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::authorizing(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
-    )
-    .needs(RequiredPermission::group(A::SUB)),
+    ),
     RequestDispatchEntry::blocking(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
@@ -178,7 +198,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .needs(RequiredPermission::topic(A::UPDATE)),
     RequestDispatchEntry::client(code::HEART_BEAT, client_manage::heartbeat)
         .wait_for_metadata()
-        .needs(RequiredPermission::both(A::SUB).in_body(access::of_heartbeat)),
+        .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
         .needs(RequiredPermission::group(A::SUB).if_named()),
     RequestDispatchEntry::inline(
@@ -354,11 +374,11 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .wait_for_metadata()
     .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
-        Box::pin(reply::send_reply_message(b, from, r))
+        Box::pin(reply::send_reply_message(b, from.address(), r))
     })
     .needs(RequiredPermission::topic(A::PUB).for_users()),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
-        Box::pin(reply::send_reply_message(b, from, r))
+        Box::pin(reply::send_reply_message(b, from.address(), r))
     })
     .needs(RequiredPermission::topic(A::PUB).for_users()),
     RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
@@ -453,10 +473,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
         slave_sync::get_timer_check_point,
     ),
     RequestDispatchEntry::blocking(code::GET_TIMER_METRICS, slave_sync::get_timer_metrics),
-    RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, _, r| {
-        Box::pin(recall::recall_message(b, r))
+    RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, from, r| {
+        Box::pin(recall::recall_message(b, from, r))
     })
-    .needs(RequiredPermission::topic(A::PUB)),
+    .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(
         code::NOTIFY_MIN_BROKER_ID_CHANGE,
         slave_sync::notify_min_broker_id_change,
@@ -477,15 +497,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .needs(RequiredPermission::SUPER_USER.admin_only()),
     RequestDispatchEntry::inline(code::GET_BROKER_CLUSTER_ACL_INFO, accounts::get_versions),
     RequestDispatchEntry::relay(code::AUTH_CREATE_USER, |b, from, r| {
-        Box::pin(users::change(b, from, r, users::create_user))
+        Box::pin(users::change(b, from.address(), r, users::create_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::relay(code::AUTH_UPDATE_USER, |b, from, r| {
-        Box::pin(users::change(b, from, r, users::update_user))
+        Box::pin(users::change(b, from.address(), r, users::update_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::relay(code::AUTH_DELETE_USER, |b, from, r| {
-        Box::pin(users::change(b, from, r, users::delete_user))
+        Box::pin(users::change(b, from.address(), r, users::delete_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::blocking(code::AUTH_GET_USER, users::get_user)
@@ -493,15 +513,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::AUTH_LIST_USER, users::list_users)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
     RequestDispatchEntry::relay(code::AUTH_CREATE_ACL, |b, from, r| {
-        Box::pin(users::change(b, from, r, users::grant))
+        Box::pin(users::change(b, from.address(), r, users::grant))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::relay(code::AUTH_UPDATE_ACL, |b, from, r| {
-        Box::pin(users::change(b, from, r, users::grant))
+        Box::pin(users::change(b, from.address(), r, users::grant))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::relay(code::AUTH_DELETE_ACL, |b, from, r| {
-        Box::pin(users::change(b, from, r, users::revoke))
+        Box::pin(users::change(b, from.address(), r, users::revoke))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::blocking(code::AUTH_GET_ACL, users::get_acl)
@@ -520,12 +540,11 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .on_master()
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::blocking(code::PEEK_MESSAGE, pop::peek_message)
-        .needs(RequiredPermission::both(A::SUB)),
-    RequestDispatchEntry::relay(code::NOTIFICATION, |b, _, r| {
-        Box::pin(pop::notification(b, r))
+    RequestDispatchEntry::authorizing(code::PEEK_MESSAGE, pop::peek_message),
+    RequestDispatchEntry::relay(code::NOTIFICATION, |b, from, r| {
+        Box::pin(pop::notification(b, from, r))
     })
-    .needs(RequiredPermission::both(A::SUB)),
+    .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),
 ];
@@ -534,17 +553,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
 /// serves the first ones itself.
 pub(super) fn needs(request: i32) -> RequiredPermission {
     match request {
-        code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
-            RequiredPermission::topic(A::PUB)
-        }
-        code::PULL_MESSAGE
-        | code::LITE_PULL_MESSAGE
-        | code::POP_MESSAGE
-        | code::ACK_MESSAGE
-        | code::CHANGE_MESSAGE_INVISIBLETIME => RequiredPermission::both(A::SUB),
-        code::BATCH_ACK_MESSAGE => RequiredPermission::both(A::SUB).in_body(access::of_batch_ack),
-        // Clients of 4.x do not name the topic.
-        code::END_TRANSACTION => RequiredPermission::topic(A::PUB).if_named(),
+        code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => RequiredPermission::both(A::SUB),
+        _ if SERVED_DIRECTLY.contains(&request) => RequiredPermission::TYPED,
         _ => RequestDispatchEntry::of(request)
             .map_or(RequiredPermission::ACCOUNT, |route| route.needs),
     }
@@ -589,6 +599,7 @@ mod requests;
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
+    use std::sync::atomic::Ordering;
 
     use broker_core::access::users::User;
     use broker_core::config_file::ConfigFileWriter;
@@ -597,6 +608,8 @@ mod tests {
     use broker_core::node::settings::AuthSettings;
 
     use super::*;
+    use crate::authorization::Authorizer;
+    use crate::processor::{ConnectionState, RequestDispatcher};
 
     /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on
     /// the topic is needed, `G` one on the group, `A` only administrators. For all others a valid
@@ -666,42 +679,134 @@ mod tests {
             ))
     }
 
-    /// Whether a request is served, from a user with this password; without a name it is not
-    /// signed.
-    fn decide(
-        guard: &access::Authorizer,
-        user: &str,
-        password: &str,
-        mut command: RemotingCommand,
-    ) -> bool {
-        let here = "10.0.0.1:1".parse().unwrap();
-        let connection = Connection::detached(here, here);
-        if !user.is_empty() {
-            let credentials = remoting::Credentials {
-                access_key: user.to_owned(),
-                secret_key: password.to_owned(),
-                security_token: None,
+    /// A broker behind a guard. Requests with a type are served, because their handlers authorize
+    /// them; of the others only the check runs.
+    struct GuardedBroker {
+        dispatcher: Arc<RequestDispatcher>,
+        address: String,
+        client: remoting::RemotingClient,
+        running: Arc<crate::Broker>,
+        _directory: tempfile::TempDir,
+    }
+
+    impl GuardedBroker {
+        async fn start(guard: Authorizer) -> Self {
+            let directory = tempfile::tempdir().unwrap();
+            let config = crate::BrokerConfig {
+                bind_address: "127.0.0.1".to_owned(),
+                listen_port: 0,
+                http_port: 0,
+                store_path_root_dir: directory.path().to_string_lossy().into_owned(),
+                mapped_file_size_commit_log: 1 << 20,
+                shutdown_drain_ms: 0,
+                auto_create_subscription_group: false,
+                ..crate::BrokerConfig::default()
             };
-            credentials.sign(&mut command);
+            let settings = crate::BrokerSettings::new(config).unwrap();
+            let running = crate::Broker::start(settings).await.unwrap();
+            let dispatcher = Arc::new(RequestDispatcher {
+                context: Arc::new(BrokerServices {
+                    state: Arc::clone(&running.state),
+                    group: std::sync::OnceLock::new(),
+                }),
+                authorizer: Some(guard),
+                vip_channel: false,
+            });
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let (config, never) = Default::default();
+            tokio::spawn(remoting::server::serve(
+                listener,
+                config,
+                Arc::clone(&dispatcher),
+                never,
+            ));
+            Self {
+                dispatcher,
+                address,
+                client: remoting::RemotingClient::default(),
+                running,
+                _directory: directory,
+            }
         }
-        let frame = command.to_frame();
-        let (kind, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
-        let request = remoting::RemotingRequestView {
-            header: protocol::RemotingHeaderView::parse(kind, header).unwrap(),
-            body,
-            serialize_type: kind,
-            frame_len: frame.len(),
-            received: std::time::Instant::now(),
-        };
-        let mut permitted = access::CachedSendPermission::default();
-        // The second decision may use what was remembered of the first.
-        let mut check = || {
-            let permitted = &mut permitted;
-            access::check(guard, &connection, permitted, &request, false, &|_| false).is_ok()
-        };
-        let (first, second) = (check(), check());
-        assert_eq!(first, second, "{}", command.code);
-        first
+
+        fn refusals(&self) -> u64 {
+            let counters = self.dispatcher.authorizer.as_ref().unwrap().denials();
+            let all = [
+                &counters.unsigned,
+                &counters.signature,
+                &counters.permission,
+            ];
+            all.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+        }
+
+        /// Whether a request is served, from a user with this password; without a name it is not
+        /// signed.
+        async fn decide(&self, user: &str, password: &str, mut command: RemotingCommand) -> bool {
+            let is_typed = needs(command.code).is_typed();
+            if is_typed {
+                command = with_required_fields(command);
+            }
+            if !user.is_empty() {
+                let credentials = remoting::Credentials {
+                    access_key: user.to_owned(),
+                    secret_key: password.to_owned(),
+                    security_token: None,
+                };
+                credentials.sign(&mut command);
+            }
+            let (before, mut local) = (self.refusals(), ConnectionState::default());
+            // The second decision may use what was remembered of the first.
+            for _ in 0..2 {
+                if is_typed {
+                    let limit = std::time::Duration::from_mins(1);
+                    self.client
+                        .invoke(&self.address, command.clone(), limit)
+                        .await
+                        .unwrap();
+                } else {
+                    self.check(&command, &mut local);
+                }
+            }
+            let refused = self.refusals() - before;
+            assert!([0, 2].contains(&refused), "{}", command.code);
+            refused == 0
+        }
+
+        fn check(&self, command: &RemotingCommand, local: &mut ConnectionState) {
+            let here = "10.0.0.1:1".parse().unwrap();
+            let frame = command.to_frame();
+            let (kind, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
+            let request = remoting::RemotingRequestView {
+                header: protocol::RemotingHeaderView::parse(kind, header).unwrap(),
+                body,
+                serialize_type: kind,
+                frame_len: frame.len(),
+                received: std::time::Instant::now(),
+            };
+            let before = self.refusals();
+            let admitted =
+                self.dispatcher
+                    .admit(&Connection::detached(here, here), local, &request);
+            assert_eq!(admitted.is_ok(), self.refusals() == before);
+        }
+    }
+
+    /// A request that cannot be decoded is refused before it is authorized.
+    fn with_required_fields(mut request: RemotingCommand) -> RemotingCommand {
+        let group = request.ext("consumerGroup").unwrap_or("own").to_owned();
+        let fields = "e queueId offset extraInfo maxMsgNums invisibleTime pollTime bornTime initMode \
+            producerGroup tranStateTableOffset commitLogOffset commitOrRollback";
+        for (name, value) in fields
+            .split(' ')
+            .map(|name| (name, "0"))
+            .chain([("group", &*group)])
+        {
+            if request.ext(name).is_none() {
+                request = request.with_ext(name, value);
+            }
+        }
+        request
     }
 
     /// Apache's 5.3.3 broker serves these requests to every user who has signed in. Its
@@ -762,8 +867,8 @@ mod tests {
     }
 
     /// `tests/clients/run.sh replication` compares the table with Apache's broker.
-    #[test]
-    fn users_may_do_what_upstream_allows_with_named_exceptions() {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn users_may_do_what_upstream_allows_with_named_exceptions() {
         let recorded = include_str!("../../tests/upstream/decisions-5.3.3.txt");
         let mut users = vec![User::administrator(
             requests::ADMINISTRATOR,
@@ -784,7 +889,8 @@ mod tests {
         let files = Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver)));
         let clock = Arc::new(store::SystemClock);
         let users = UserManager::load(path, settings, saver, clock, files).unwrap();
-        let guard = access::Authorizer::Users(Arc::new(users), requests::CLUSTER.into());
+        let guard = Authorizer::Users(Arc::new(users), requests::CLUSTER.into());
+        let broker = GuardedBroker::start(guard).await;
 
         let mut lines = recorded.lines();
         assert_eq!(lines.next(), Some(&*requests::title()));
@@ -798,23 +904,27 @@ mod tests {
             if exception.is_some() && expected == line {
                 wrong.push(format!("no exception is needed: {line}"));
             }
-            let asks = requests::asks(request).into_iter();
-            let allowed = asks.map(|ask| decide(&guard, ask.user, ask.password, ask.request));
-            let ours = requests::row(request, &allowed.collect::<Vec<_>>());
+            let mut allowed = Vec::new();
+            for ask in requests::asks(request) {
+                allowed.push(broker.decide(ask.user, ask.password, ask.request).await);
+            }
+            let ours = requests::row(request, &allowed);
             if ours != expected {
                 wrong.push(format!("expected {expected}\n    ours {ours}"));
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        broker.running.shutdown().await;
     }
 
-    #[test]
-    fn every_request_is_decided_as_the_reference_says() {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_request_is_decided_as_the_reference_says() {
         let directory = tempfile::tempdir().unwrap();
         let accounts = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [own=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
         std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
         let acl = broker_core::access::plain::PlainAcl::open(directory.path()).unwrap();
-        let guard = access::Authorizer::Plain(Arc::new(acl));
+        let guard = Authorizer::Plain(Arc::new(acl));
+        let broker = GuardedBroker::start(guard).await;
         let left_out = NOT_SERVED.iter().map(|(code, _)| *code);
         for request in served().chain(SERVED_DIRECTLY).chain(left_out) {
             let needed = NEEDED.iter().find(|(code, _)| *code == request);
@@ -871,11 +981,14 @@ mod tests {
                     true,
                 ),
             ] {
-                let decided = decide(&guard, user, secret, naming(request, topic, group));
+                let decided = broker
+                    .decide(user, secret, naming(request, topic, group))
+                    .await;
                 let name = code::name(request);
                 assert_eq!(decided, expected, "{name} ({request}), {who}");
             }
         }
+        broker.running.shutdown().await;
     }
 
     #[test]

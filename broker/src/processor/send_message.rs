@@ -18,9 +18,11 @@ use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
 use super::{ConnectionState, pop};
+use crate::authorization::Principal;
 use crate::messaging::group_commit::{self, SendAckWriter};
 use crate::messaging::put::{
-    AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic, TransactionOrRecallHandle,
+    AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
+    TransactionOrRecallHandle, wait_for_new_topic,
 };
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
@@ -30,6 +32,7 @@ const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
+    principal: &Principal,
     local: &mut ConnectionState,
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
@@ -50,14 +53,14 @@ pub(super) fn send(
     let stored = SendHeader::parse(&request.header)
         .map_err(RequestError::from)
         .and_then(|header| {
-            let sent = ProducerSendRequest {
+            let sent = principal.authorize(ProducerSendRequest {
+                code: request.header.code,
                 header: &header,
                 body: request.body,
                 batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
                 limits_retries: request.header.version >= VERSION_MAX_RECONSUME_TIMES,
-                born_host: connection.peer(),
                 in_flight: connection.in_flight(),
-            };
+            })?;
             putter.put(&mut local.scratch, &sent)
         });
     let mut created = false;
@@ -149,9 +152,8 @@ pub(super) fn finish(
     round.end();
 }
 
-/// Sends the response of a message whose topic was just created. Like upstream, it first waits
-/// until the topic is saved and registered at the name servers. Other requests of the connection
-/// need not wait.
+/// Sends the response of a message whose topic was just created. Other requests of the connection
+/// need not wait for it.
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -161,16 +163,8 @@ fn respond_when_registered(
 ) {
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        // In a dledger group the message is behind its topic in the same log. If the topic's
-        // outcome is unknown, so is the message's, and the message's response reports it. In the
-        // other modes the topic's record may come second, and the response waits for both.
-        let since = broker.metadata.agreement.current_version();
-        match broker.wait_for_metadata(since).await.unwrap_or(Some(0)) {
-            Some(topic_end) => {
-                response.end = response.end.max(topic_end);
-                topic.set_registered();
-            }
-            // The message is stored, but a crash could take its topic.
+        match wait_for_new_topic(&broker, &topic).await {
+            Some(topic_end) => response.end = response.end.max(topic_end),
             None => response.code = response_code::FLUSH_DISK_TIMEOUT,
         }
         let reached = || broker.reached(level);

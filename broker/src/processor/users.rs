@@ -14,7 +14,6 @@ use protocol::{RemotingCommand, RemotingHeaderView, frame, request_code, respons
 use remoting::signature::{ACCESS_KEY, SignedRequest};
 use remoting::{ClientConfig, RemotingClient};
 
-use super::access;
 use super::handler::{ExtFieldAccess as _, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::ha::{metadata_sync, peer};
 
@@ -122,7 +121,7 @@ fn check_rank<'a>(
         broker.metadata.users.refusals.count(&denied);
         let what = (request_code::name(request.code), request.code);
         let named = request.text_or_blank("username");
-        access::audit(from, Some(user), what, named, &Err(denied));
+        crate::authorization::audit(from, Some(user), what, named, &Err(denied));
         Err(why.to_owned())
     }
 }

@@ -11,11 +11,12 @@ use protocol::{RemotingCommand, response_code};
 use store::{MessageStore, StoreStep};
 use tempfile::TempDir;
 
+use super::connection::ResponseFuture;
 use super::consumers::PoppedMessage;
 use super::link::{SharedLink, ha_steps};
 use super::machine::Volume;
 use super::model::{COMPACTED_TOPIC, Event, MAX_QUEUES, Model, Name, PULL_RETRIES, TOPICS};
-use super::process::{BackgroundStep, Environment, Mode, ResponseFuture, SimulatedBroker};
+use super::process::{BackgroundStep, Environment, Mode, SimulatedBroker};
 use super::producers::Producers;
 
 const OPERATIONS_PER_HISTORY: usize = 120;

@@ -16,6 +16,7 @@
 
 mod admin;
 mod checks;
+mod connection;
 mod consumers;
 mod faults;
 mod history;

@@ -4,7 +4,6 @@
 //! waits for them, so only one thread works at any time.
 
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,13 +18,12 @@ use broker_core::node::store_config::store_config;
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::Redacted;
 use futures::FutureExt as _;
-use parking_lot::Mutex;
 use protocol::RemotingCommand;
-use remoting::in_process::InProcessClient;
-use remoting::{InvokeError, TlsContext};
+use remoting::TlsContext;
 use store::{Clock, MessageStore, StoreConfig, StoreStep};
 use tokio::runtime::Runtime;
 
+use super::connection::{ResponseFuture, SimulatedConnection};
 use super::link::SharedLink;
 use super::machine::{SimulatedTime, Volume};
 use crate::context::BrokerServices;
@@ -41,8 +39,6 @@ pub(super) const SEGMENT_BYTES: u64 = 8 << 10;
 pub(super) const DELAY_LEVELS_MS: [i64; 3] = [1_000, 3_000, 8_000];
 /// With these, users are encrypted for the log.
 const CREDENTIALS: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-group"}"#;
-/// Real time after which a response counts as never coming.
-const DEADLOCK_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// How a group is configured.
 #[derive(Clone, Copy, Debug)]
@@ -137,31 +133,9 @@ pub(super) enum BackgroundStep {
     Leases,
 }
 
-pub(super) type ResponseFuture =
-    Pin<Box<dyn Future<Output = Result<RemotingCommand, InvokeError>> + Send>>;
-
-/// A connection to a broker.
-#[derive(Clone)]
-pub(super) struct SimulatedConnection(Arc<InProcessClient<RequestDispatcher>>);
-
-impl SimulatedConnection {
-    /// The request is served when the result is first polled.
-    pub(super) fn request(&self, request: RemotingCommand) -> ResponseFuture {
-        let client = Arc::clone(&self.0);
-        Box::pin(async move {
-            client
-                .send_request(request)?
-                .response(DEADLOCK_TIMEOUT)
-                .await
-        })
-    }
-}
-
 pub(super) struct SimulatedBroker {
     pub(super) state: Arc<BrokerState>,
     pub(super) connection: SimulatedConnection,
-    /// Requests that the broker has sent on this connection.
-    pub(super) inbox: Arc<Mutex<Vec<RemotingCommand>>>,
     /// Where due messages go; `None` on a slave that does not act for its master.
     destination: Option<DueMessageDestination>,
     state_log: StateLogService,
@@ -250,21 +224,13 @@ impl SimulatedBroker {
         let (compaction, ha) = (Arc::new(CompactionService::new(&state)), Arc::default());
         broker::listen_to_store(&state, &compaction, &ha);
         state.node.enter(BrokerLifecyclePhase::Running);
-        let dispatcher = Arc::new(RequestDispatcher {
+        let connection = SimulatedConnection::open(RequestDispatcher {
             context: Arc::new(BrokerServices {
                 state: Arc::clone(&state),
                 group: OnceLock::new(),
             }),
             authorizer: None,
             vip_channel: false,
-            in_process: false,
-        });
-        let inbox: Arc<Mutex<Vec<RemotingCommand>>> = Arc::default();
-        let received = Arc::clone(&inbox);
-        let (peer, local) = (([127, 0, 0, 1], 50_000).into(), state.node.listen_address());
-        let client = InProcessClient::connect(dispatcher, peer, local, move |request| {
-            received.lock().push(request.clone());
-            None
         });
         let (checks, revival) = (
             TransactionCheckService::new(&state),
@@ -272,8 +238,7 @@ impl SimulatedBroker {
         );
         let (check_work, revival_work) = (checks.worker_state(), revival.worker_state());
         Self {
-            connection: SimulatedConnection(Arc::new(client)),
-            inbox,
+            connection,
             destination: None,
             state_log: StateLogService::new(&state),
             compaction,

@@ -251,7 +251,7 @@ impl History {
 
     /// Answers the master's questions about open transactions, which may be outdated by now.
     pub(super) fn answer_checks(&mut self) {
-        let requests = std::mem::take(&mut *self.master().inbox.lock());
+        let requests = self.master().connection.take_requests();
         for request in requests {
             let header: CheckTransactionStateRequestHeader = request.header().unwrap();
             self.send_decision(&PreparedMessage {

@@ -228,8 +228,6 @@ pub struct Connection {
     /// The other side has shown a certificate.
     certified: AtomicBool,
     identified: AtomicBool,
-    /// Gets the frames at once, if the peer is in this process.
-    receiver: Option<FrameSink>,
 }
 
 /// The right to queue the next large response of a connection. Drop it when that is done.
@@ -237,9 +235,6 @@ pub struct Connection {
 pub struct ResponseTurn {
     _guard: OwnedMutexGuard<()>,
 }
-
-/// Takes the frames that are sent through a handle. They are complete.
-pub(crate) type FrameSink = Box<dyn Fn(&Connection, &[u8]) + Send + Sync>;
 
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -259,32 +254,8 @@ impl Connection {
         shared: Arc<SharedConnectionState>,
         credentials: Option<Arc<Credentials>>,
     ) -> Arc<Self> {
-        Arc::new(Self::unshared(peer, local, config, shared, credentials))
-    }
-
-    /// A handle whose peer is in this process.
-    pub(crate) fn in_process(
-        peer: SocketAddr,
-        local: SocketAddr,
-        config: &ServerConfig,
-        receiver: FrameSink,
-    ) -> Arc<Self> {
         Arc::new(Self {
-            receiver: Some(receiver),
-            ..Self::unshared(peer, local, config, Arc::default(), None)
-        })
-    }
-
-    fn unshared(
-        peer: SocketAddr,
-        local: SocketAddr,
-        config: &ServerConfig,
-        shared: Arc<SharedConnectionState>,
-        credentials: Option<Arc<Credentials>>,
-    ) -> Self {
-        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        Self {
-            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            id: Self::next_id(),
             peer,
             local,
             outbox_limit: config.outbox_limit,
@@ -302,8 +273,13 @@ impl Connection {
             credentials,
             certified: AtomicBool::new(false),
             identified: AtomicBool::new(false),
-            receiver: None,
-        }
+        })
+    }
+
+    /// A new id, for a connection or for another channel to a client that shares their tables.
+    pub fn next_id() -> u64 {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        NEXT_ID.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) fn set_peer_certified(&self, certified: bool) {
@@ -339,6 +315,11 @@ impl Connection {
     /// Takes the frames that were sent through a [`Connection::detached`] handle.
     pub fn take_sent(&self) -> BytesMut {
         self.outbox.lock().frames.take()
+    }
+
+    /// Wakes `waker` when the next frame is sent through a [`Connection::detached`] handle.
+    pub fn wake_when_sent(&self, waker: &Waker) {
+        self.outbox.lock().waker = Some(waker.clone());
     }
 
     /// Unique in this process; never reused.
@@ -455,10 +436,6 @@ impl Connection {
         if !self.is_open() {
             return false;
         }
-        if let Some(receiver) = &self.receiver {
-            receiver(self, frames);
-            return true;
-        }
         let mut outbox = self.outbox.lock();
         let sent = outbox.send_now(frames);
         let rest = &frames[sent..];
@@ -473,9 +450,6 @@ impl Connection {
     /// Queues a frame without copying its body, which must be counted in the budget already, see
     /// [`memory::MemoryReservation::attach`]. `head` is everything in front of the body.
     pub fn send_with_body(&self, head: &[u8], body: Bytes) -> bool {
-        if self.receiver.is_some() {
-            return self.send_encoded(&[head, &body].concat());
-        }
         let mut outbox = self.outbox.lock();
         if !self.is_open() {
             return false;
@@ -532,7 +506,7 @@ impl Connection {
     /// Prepares a request whose response the caller will wait for. It must be sent afterwards, and
     /// only if the connection is open: if it closes right before the entry is added, nobody else
     /// would remove it.
-    pub(crate) fn register_pending(
+    fn register_pending(
         &self,
         command: &mut RemotingCommand,
     ) -> Result<PendingResponse<'_>, InvokeError> {
@@ -583,17 +557,14 @@ impl Connection {
 
 /// A response that is waited for. Its entry is removed when the wait ends for any reason, so that
 /// timeouts do not fill the table.
-pub(crate) struct PendingResponse<'a> {
+struct PendingResponse<'a> {
     connection: &'a Connection,
     opaque: i32,
     receiver: oneshot::Receiver<RemotingCommand>,
 }
 
 impl PendingResponse<'_> {
-    pub(crate) async fn response(
-        mut self,
-        timeout: Duration,
-    ) -> Result<RemotingCommand, InvokeError> {
+    async fn response(mut self, timeout: Duration) -> Result<RemotingCommand, InvokeError> {
         let peer = || self.connection.peer.to_string();
         match tokio::time::timeout(timeout, &mut self.receiver).await {
             Ok(Ok(answer)) => Ok(answer),

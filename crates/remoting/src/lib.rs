@@ -1,8 +1,8 @@
 //! Connections that speak RocketMQ's remoting [`protocol`].
 //!
-//! [`server`] and [`client`] exchange frames over tokio, and [`in_process`] does so inside one
-//! process. [`resolver`] resolves names, [`listen`] opens ports, [`tls`] encrypts connections and
-//! [`signature`] signs requests. [`http`] serves probes and [`metrics`].
+//! [`server`] and [`client`] exchange frames over tokio. [`resolver`] resolves names, [`listen`]
+//! opens ports, [`tls`] encrypts connections and [`signature`] signs requests. [`http`] serves
+//! probes and [`metrics`].
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -25,7 +25,6 @@ pub mod client;
 pub mod connection;
 pub mod fingerprint;
 pub mod http;
-pub mod in_process;
 pub mod listen;
 pub mod log_throttle;
 pub mod metrics;

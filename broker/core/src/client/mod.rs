@@ -11,7 +11,7 @@ mod routes;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
@@ -40,10 +40,22 @@ impl ClientChannelInfo {
     }
 }
 
-/// The open connections that have sent a heartbeat.
-#[derive(Debug, Default)]
+/// A gRPC client, which has a session instead of a remoting connection.
+pub trait ClientSession: Send + Sync {
+    /// Asks the producer what became of a half message. `record` is the message under its real topic,
+    /// with the offsets of its copy in the half queue. Returns false if the client cannot be asked.
+    fn check_transaction(&self, record: &[u8]) -> bool;
+
+    /// Ends the session.
+    fn close(&self);
+}
+
+/// The open connections and sessions that have sent a heartbeat. Both have the ids of
+/// [`Connection::next_id`].
+#[derive(Default)]
 pub struct ClientConnectionTable {
     open: RwLock<HashMap<u64, Arc<Connection>>>,
+    sessions: RwLock<HashMap<u64, Weak<dyn ClientSession>>>,
 }
 
 impl ClientConnectionTable {
@@ -55,16 +67,35 @@ impl ClientConnectionTable {
         }
     }
 
+    pub fn insert_session(&self, id: u64, session: Weak<dyn ClientSession>) {
+        self.sessions.write().insert(id, session);
+    }
+
     pub fn get(&self, id: u64) -> Option<Arc<Connection>> {
         self.open.read().get(&id).cloned()
     }
 
+    pub fn session(&self, id: u64) -> Option<Arc<dyn ClientSession>> {
+        self.sessions.read().get(&id)?.upgrade()
+    }
+
+    /// Closes a connection or a session.
+    pub fn close(&self, id: u64) {
+        if let Some(connection) = self.get(id) {
+            connection.close();
+        } else if let Some(session) = self.session(id) {
+            session.close();
+        }
+    }
+
     pub fn remove(&self, id: u64) {
-        self.open.write().remove(&id);
+        if self.open.write().remove(&id).is_none() {
+            self.sessions.write().remove(&id);
+        }
     }
 
     pub fn len(&self) -> usize {
-        self.open.read().len()
+        self.open.read().len() + self.sessions.read().len()
     }
 
     pub fn is_empty(&self) -> bool {

@@ -27,6 +27,15 @@ pub struct ReceiptHandle {
     pub offset: i64,
 }
 
+impl ReceiptHandle {
+    /// The text that the handles of a batch share. Each is this and its offset.
+    pub fn batch_prefix(&self) -> String {
+        let mut text = self.to_string();
+        text.truncate(text.rfind(' ').map_or(0, |blank| blank + 1));
+        text
+    }
+}
+
 impl fmt::Display for ReceiptHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -93,6 +102,7 @@ mod tests {
         let text = "0 1795223598248 60000 0 1 broker-a 1 2";
         let handle: ReceiptHandle = text.parse().unwrap();
         assert_eq!(handle.to_string(), text);
+        assert_eq!(handle.batch_prefix() + "2", text);
         assert_eq!(handle.queue.source, PopTopicKind::Retry);
         assert_eq!((handle.batch.start, handle.offset), (0, 2));
         // A proxy adds the position in the log.

@@ -16,7 +16,7 @@ use crate::{LanguageCode, RemotingHeaderView, VERSION, request_code};
 
 /// Header of a send. Requests 310, 320 and 325 have single letters as field names, 10 and 324 full
 /// names.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct SendHeader<'a> {
     /// Name of the sender's group, not yet unescaped.
     pub producer_group: EscapedHeaderText<'a>,
@@ -97,23 +97,7 @@ impl<'a> SendHeader<'a> {
             return Ok(header);
         }
         let letters = uses_short_field_names(view.code);
-        let mut header = SendHeader {
-            producer_group: EscapedHeaderText::default(),
-            topic: Cow::Borrowed(""),
-            default_topic: EscapedHeaderText::default(),
-            default_topic_queue_nums: 0,
-            queue_id: 0,
-            sys_flag: 0,
-            born_timestamp: 0,
-            flag: 0,
-            properties: EscapedHeaderText::default(),
-            reconsume_times: 0,
-            unit_mode: false,
-            max_reconsume_times: None,
-            batch: false,
-            broker_name: None,
-            repetition: None,
-        };
+        let mut header = SendHeader::default();
         let (mut topic, mut queue_id) = (None, None);
         for (key, value) in view.ext() {
             let Some(letter) = short_field_name(letters, key.bytes) else {

@@ -1,0 +1,586 @@
+//! Who sends a request, and whether it may: the same for remoting and gRPC.
+//!
+//! Authentication makes a [`Principal`]. A protocol decodes its request once, into a type that is
+//! [`AccessControlled`], and [`Principal::authorize`] wraps it in [`Authorized`]. The functions of
+//! `messaging` take only that, so the check cannot be left out, and it has seen the names that they
+//! use. The decisions themselves are in [`broker_core::access`].
+
+use std::borrow::Cow;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use broker_core::BrokerState;
+use broker_core::access::plain::PlainAcl;
+use broker_core::access::{
+    AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
+};
+use broker_core::metadata::users::UserManager;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::message::MessageRecordView;
+use protocol::{RemotingCommand, request_code, response_code};
+use remoting::signature::SigningKey;
+use smallvec::{SmallVec, smallvec};
+use tokio_util::sync::CancellationToken;
+
+use crate::request_error::RequestError;
+
+/// Ext fields of a forwarded request: the address and the user of the client that has sent it.
+pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
+pub(crate) const PRINCIPAL_USER: &str = "principalUser";
+/// The property with the light queues of a message.
+const MULTI_DISPATCH: &str = "INNER_MULTI_DISPATCH";
+/// Interval in which the files with accounts are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk
+/// with them.
+const LINES_PER_SECOND: u32 = 100;
+
+/// What decides who may send which request.
+#[derive(Clone)]
+pub(crate) enum Authorizer {
+    /// The accounts of `plain_acl.yml`.
+    Plain(Arc<PlainAcl>),
+    /// The users of 5.3, and the name of this cluster.
+    Users(Arc<UserManager>, Arc<str>),
+}
+
+impl Authorizer {
+    /// What is configured; `None` if everybody may send everything.
+    pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
+        let settings = &broker.node.settings.raw;
+        match &broker.node.acl {
+            Some(acl) => Some(Self::Plain(Arc::clone(acl))),
+            None => settings.authentication_enabled.then(|| {
+                let users = Arc::clone(&broker.metadata.users);
+                Self::Users(users, settings.broker_cluster_name.as_str().into())
+            }),
+        }
+    }
+
+    /// The numbers of refused requests.
+    pub(crate) fn denials(&self) -> &AclDenialCounters {
+        match self {
+            Self::Plain(acl) => &acl.refusals,
+            Self::Users(users, _) => &users.refusals,
+        }
+    }
+
+    /// Differs from that of all accounts that were in force before.
+    fn generation(&self) -> u64 {
+        match self {
+            Self::Plain(acl) => acl.accounts().generation(),
+            Self::Users(users, _) => users.generation(),
+        }
+    }
+
+    /// Decides about a request. The closures are called only if the decision depends on them.
+    fn authorize<'a>(
+        &self,
+        request: i32,
+        from: IpAddr,
+        user: Option<&str>,
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+        wanted: impl FnOnce() -> AclCheckRequest<'a>,
+    ) -> Result<(), AccessDenied> {
+        match self {
+            Self::Plain(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
+            Self::Users(users, _) => users.authorize(request, from, user, is_signed, wanted),
+        }
+    }
+
+    /// Checks who sends a request with this code (0 for a gRPC call). `is_signed` checks its
+    /// signature. `previous` is returned again if it is the same caller, which keeps its cache.
+    ///
+    /// # Errors
+    ///
+    /// If the user is unknown or the signature is wrong, unless a whitelist exempts the request.
+    pub(crate) fn authenticate(
+        &self,
+        request: i32,
+        caller: UnverifiedCaller<'_>,
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+        previous: Option<&Principal>,
+    ) -> Result<Principal, RequestError> {
+        let UnverifiedCaller {
+            protocol,
+            address,
+            user,
+        } = caller;
+        // An address in a whitelist of `plain_acl.yml` is trusted to name its account.
+        let mut is_verified = matches!(self, Self::Plain(_));
+        let verify = |secret: &SigningKey| {
+            is_verified = is_signed(secret);
+            is_verified
+        };
+        self.authorize(
+            request,
+            address.ip(),
+            user,
+            verify,
+            AclCheckRequest::default,
+        )
+        .map_err(|denied| self.refuse(caller, request, "", denied))?;
+        let user = user.filter(|name| is_verified && !name.is_empty());
+        let is_same = |known: &&Principal| known.address == address && known.user() == user;
+        Ok(match previous.filter(is_same) {
+            Some(known) => known.clone(),
+            None => self.principal(protocol, address, user),
+        })
+    }
+
+    fn principal(
+        &self,
+        protocol: ClientProtocol,
+        address: SocketAddr,
+        user: Option<&str>,
+    ) -> Principal {
+        let identity = Identity {
+            authorizer: self.clone(),
+            protocol,
+            user: user.map(Arc::from),
+            last_permitted: Mutex::default(),
+        };
+        Principal {
+            address,
+            identity: Some(Arc::new(identity)),
+        }
+    }
+
+    /// Counts and logs a refusal, and returns its response.
+    #[cold]
+    fn refuse(
+        &self,
+        caller: UnverifiedCaller<'_>,
+        request: i32,
+        named: &str,
+        denied: AccessDenied,
+    ) -> RequestError {
+        self.denials().count(&denied);
+        let code = match (self, caller.protocol) {
+            (Self::Plain(_), ClientProtocol::Remoting) => response_code::SYSTEM_ERROR,
+            _ => response_code::NO_PERMISSION,
+        };
+        let refusal = RequestError::new(code, denied.to_string());
+        let what = match request {
+            0 => "gRPC",
+            _ => request_code::name(request),
+        };
+        audit(
+            caller.address,
+            caller.user,
+            (what, request),
+            named,
+            &Err(denied),
+        );
+        refusal
+    }
+}
+
+/// The protocol over which a request has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientProtocol {
+    Remoting,
+    Grpc,
+}
+
+/// Who a request says that it comes from.
+#[derive(Clone, Copy)]
+pub(crate) struct UnverifiedCaller<'a> {
+    pub(crate) protocol: ClientProtocol,
+    pub(crate) address: SocketAddr,
+    pub(crate) user: Option<&'a str>,
+}
+
+/// The authenticated sender of a request.
+#[derive(Clone)]
+pub(crate) struct Principal {
+    address: SocketAddr,
+    /// `None` if access control is off.
+    identity: Option<Arc<Identity>>,
+}
+
+struct Identity {
+    authorizer: Authorizer,
+    protocol: ClientProtocol,
+    /// `None` if a whitelist has exempted the request from authentication.
+    user: Option<Arc<str>>,
+    /// Spares the search in the user's policies when a producer sends to one topic.
+    last_permitted: Mutex<Option<CachedPermission>>,
+}
+
+struct CachedPermission {
+    /// [`Authorizer::generation`] and the request's code.
+    decided_for: (u64, i32),
+    resource: AclResource<'static>,
+}
+
+/// A decoded request that says which permissions it needs.
+pub(crate) trait AccessControlled {
+    /// Its remoting code. Whitelists and the audit log name the request by it, in both protocols.
+    fn code(&self) -> i32;
+
+    /// The topics and groups that it uses.
+    fn resources(&self) -> AclResources<'_>;
+}
+
+/// The resources of one request.
+pub(crate) type AclResources<'a> = SmallVec<[AclResource<'a>; 2]>;
+
+/// A request that its principal may send. Only [`Principal::authorize`] makes one, and it cannot be
+/// changed afterwards.
+pub(crate) struct Authorized<R> {
+    principal: Principal,
+    request: R,
+}
+
+impl<R> Authorized<R> {
+    pub(crate) fn principal(&self) -> &Principal {
+        &self.principal
+    }
+}
+
+impl<R> Deref for Authorized<R> {
+    type Target = R;
+
+    fn deref(&self) -> &R {
+        &self.request
+    }
+}
+
+impl Principal {
+    /// A client of a broker without access control.
+    pub(crate) fn unrestricted(address: SocketAddr) -> Self {
+        Self {
+            address,
+            identity: None,
+        }
+    }
+
+    /// The client's address, also if another broker has forwarded its request.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The user; `None` without access control, or if the request needed no user.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.identity.as_ref()?.user.as_deref()
+    }
+
+    /// # Errors
+    ///
+    /// If a permission is missing. The refusal is counted and logged.
+    #[inline]
+    pub(crate) fn authorize<R: AccessControlled>(
+        &self,
+        request: R,
+    ) -> Result<Authorized<R>, RequestError> {
+        if let Some(identity) = &self.identity {
+            self.check_resources(identity, request.code(), &request.resources())?;
+        }
+        Ok(Authorized {
+            principal: self.clone(),
+            request,
+        })
+    }
+
+    fn check_resources(
+        &self,
+        identity: &Identity,
+        code: i32,
+        resources: &[AclResource<'_>],
+    ) -> Result<(), RequestError> {
+        let named = || {
+            let names: Vec<&str> = resources.iter().map(|one| &*one.name).collect();
+            names.join(",")
+        };
+        let [only] = resources else {
+            return self.check(code, || wanting(resources), named);
+        };
+        let decided_for = (identity.authorizer.generation(), code);
+        let mut last = identity.last_permitted.lock();
+        let is_same =
+            |last: &CachedPermission| last.decided_for == decided_for && last.resource == *only;
+        if !last.as_ref().is_some_and(is_same) {
+            self.check(code, || wanting(resources), named)?;
+            let resource = AclResource {
+                name: Cow::Owned(only.name.to_string()),
+                ..*only
+            };
+            *last = Some(CachedPermission {
+                decided_for,
+                resource,
+            });
+        }
+        Ok(())
+    }
+
+    /// Decides about a request that has no type. `named` returns what the audit log says that a
+    /// refused request was about.
+    pub(crate) fn check<'a>(
+        &self,
+        code: i32,
+        wanted: impl FnOnce() -> AclCheckRequest<'a>,
+        named: impl FnOnce() -> String,
+    ) -> Result<(), RequestError> {
+        let Some(identity) = &self.identity else {
+            return Ok(());
+        };
+        self.decide(code, wanted).map_err(|denied| {
+            let caller = UnverifiedCaller {
+                protocol: identity.protocol,
+                address: self.address,
+                user: self.user(),
+            };
+            identity.authorizer.refuse(caller, code, &named(), denied)
+        })
+    }
+
+    /// Whether a request with this code could use the resource. No refusal is counted.
+    pub(crate) fn may(&self, code: i32, resource: AclResource<'_>) -> bool {
+        let resources = [resource];
+        self.decide(code, || wanting(&resources)).is_ok()
+    }
+
+    fn decide<'a>(
+        &self,
+        code: i32,
+        wanted: impl FnOnce() -> AclCheckRequest<'a>,
+    ) -> Result<(), AccessDenied> {
+        let Some(identity) = &self.identity else {
+            return Ok(());
+        };
+        let (from, user) = (self.address.ip(), self.user());
+        identity
+            .authorizer
+            .authorize(code, from, user, |_| true, wanted)
+    }
+
+    /// Decides about the topic of a stored message, which a request names only by its position. The
+    /// refusal does not tell the client which topic that is.
+    pub(crate) fn check_stored(
+        &self,
+        code: i32,
+        topic: AclResource<'_>,
+    ) -> Result<(), RequestError> {
+        let resources = [topic];
+        self.check(
+            code,
+            || wanting(&resources),
+            || resources[0].name.to_string(),
+        )
+        .map_err(|refusal| RequestError {
+            remark: "no permission for the topic of this message".to_owned(),
+            ..refusal
+        })
+    }
+
+    /// Reads the record at a position of the log for a request with this code, which needs one of
+    /// `actions` on its topic, or on a light queue that has it. `group` is the consumer group that
+    /// the request names. Returns `None` if no record begins there. May read from disk.
+    pub(crate) fn read_message(
+        &self,
+        broker: &BrokerState,
+        (code, actions): (i32, AclActionSet),
+        group: Option<&str>,
+        position: i64,
+    ) -> Result<Option<Bytes>, RequestError> {
+        let position = u64::try_from(position).ok();
+        let Some(bytes) = position.and_then(|position| broker.store.record_at(position)) else {
+            return Ok(None);
+        };
+        let Ok(record) = MessageRecordView::parse(&bytes) else {
+            return Ok(None);
+        };
+        let others = record.property(MULTI_DISPATCH).unwrap_or_default();
+        let others = String::from_utf8_lossy(others);
+        let mut light_queues = others.split(',').filter(|name| store::is_light_queue(name));
+        let permits =
+            |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
+        if !light_queues.any(permits) {
+            let topic = of_topic(record.topic_str(), actions, || group.map(Cow::Borrowed));
+            self.check_stored(code, topic)?;
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Adds this principal to a request that is forwarded to another broker.
+    pub(crate) fn name_in(&self, mut request: RemotingCommand) -> RemotingCommand {
+        if self.identity.is_some() {
+            request = request
+                .with_ext(PRINCIPAL_ADDRESS, self.address.to_string())
+                .with_ext(PRINCIPAL_USER, self.user().unwrap_or_default());
+        }
+        request
+    }
+
+    /// The client for which this principal has forwarded a request.
+    ///
+    /// # Errors
+    ///
+    /// Unless this principal may send the requests between brokers.
+    pub(crate) fn delegate(&self, address: &str, user: Option<&str>) -> Result<Self, RequestError> {
+        let Some(identity) = &self.identity else {
+            return Ok(self.clone());
+        };
+        let as_broker = || AclCheckRequest {
+            administers: true,
+            super_user: true,
+            ..AclCheckRequest::default()
+        };
+        // No whitelist of request codes has this code.
+        self.check(0, as_broker, || "a forwarded request".to_owned())?;
+        let address = address.parse().map_err(|_| {
+            RequestError::system_error(format!("{PRINCIPAL_ADDRESS} is no socket address"))
+        })?;
+        let user = user.filter(|name| !name.is_empty());
+        Ok(identity
+            .authorizer
+            .principal(identity.protocol, address, user))
+    }
+}
+
+fn wanting<'a>(resources: &[AclResource<'a>]) -> AclCheckRequest<'a> {
+    AclCheckRequest {
+        resources: resources.into(),
+        ..AclCheckRequest::default()
+    }
+}
+
+/// What a producer needs for a topic.
+pub(crate) fn published(topic: &str) -> AclResource<'_> {
+    resource(AclResourceType::Topic, topic.into(), AclActionSet::PUB)
+}
+
+/// What a consumer needs for its group.
+pub(crate) fn joined(group: &str) -> AclResource<'_> {
+    resource(AclResourceType::Group, group.into(), AclActionSet::SUB)
+}
+
+/// What a consumer needs to read a topic in a group.
+pub(crate) fn consumed<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
+    let topic = of_topic(topic.into(), AclActionSet::SUB, || Some(group.into()));
+    smallvec![topic, joined(group)]
+}
+
+/// A retry topic counts as its group, and who may consume may also send to it.
+pub(crate) fn resource(
+    kind: AclResourceType,
+    name: Cow<'_, str>,
+    actions: AclActionSet,
+) -> AclResource<'_> {
+    let group = name
+        .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
+        .map(str::to_owned);
+    match group {
+        Some(group) => AclResource {
+            kind: AclResourceType::Group,
+            name: group.into(),
+            actions: if actions.intersects(AclActionSet::PUB) {
+                AclActionSet::SUB
+            } else {
+                actions
+            },
+        },
+        None => AclResource {
+            kind,
+            name,
+            actions,
+        },
+    }
+}
+
+/// A topic that a request names, and the group that it names. Consumers that pop have a retry topic
+/// for each topic, `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
+pub(crate) fn of_topic<'a, 'b>(
+    name: Cow<'a, str>,
+    actions: AclActionSet,
+    group: impl FnOnce() -> Option<Cow<'b, str>>,
+) -> AclResource<'a> {
+    if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
+        && let Some(group) = group()
+        && let Some(topic) = rest.strip_prefix(&*group)
+        && let Some(topic) = topic.strip_prefix(['_', '+'])
+    {
+        return resource(
+            AclResourceType::Topic,
+            Cow::Owned(topic.to_owned()),
+            actions,
+        );
+    }
+    resource(AclResourceType::Topic, name, actions)
+}
+
+/// Limits the lines about refusals.
+struct AclDenialLogThrottle {
+    second: Instant,
+    written: u32,
+    left_out: u64,
+}
+
+/// Writes who did what from where, and whether it was allowed.
+pub(crate) fn audit(
+    from: SocketAddr,
+    user: Option<&str>,
+    (what, request): (&str, i32),
+    named: &str,
+    decided: &Result<(), AccessDenied>,
+) {
+    static LINES: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
+    let user = user.unwrap_or("-");
+    let Err(denied) = decided else {
+        return tracing::info!(user, %from, what, code = request, on = named, "audit: allowed");
+    };
+    let now = Instant::now();
+    let left_out = {
+        let mut lines = LINES.lock();
+        let lines = lines.get_or_insert(AclDenialLogThrottle {
+            second: now,
+            written: 0,
+            left_out: 0,
+        });
+        if now.duration_since(lines.second) >= Duration::from_secs(1) {
+            (lines.second, lines.written) = (now, 0);
+        }
+        if lines.written >= LINES_PER_SECOND {
+            lines.left_out += 1;
+            return;
+        }
+        lines.written += 1;
+        std::mem::take(&mut lines.left_out)
+    };
+    tracing::warn!(
+        user,
+        %from,
+        what,
+        code = request,
+        on = named,
+        left_out,
+        "audit: refused: {denied}"
+    );
+}
+
+/// Reads the accounts again when their files change.
+pub(crate) async fn watch_accounts(acl: Arc<PlainAcl>, stop: CancellationToken) {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+        let reading = Arc::clone(&acl);
+        match tokio::task::spawn_blocking(move || reading.refresh()).await {
+            Ok(Ok(true)) => {
+                tracing::info!(
+                    accounts = acl.accounts().len(),
+                    "the accounts were read again"
+                );
+            }
+            Ok(Ok(false)) => {}
+            Ok(Err(error)) => tracing::error!("{error}; the previous accounts stay in force"),
+            Err(error) => tracing::error!(%error, "the accounts could not be checked"),
+        }
+    }
+}

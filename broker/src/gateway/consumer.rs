@@ -1,0 +1,416 @@
+//! The calls of consumers: receive, acknowledge, change the invisible time, give up.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use broker_core::BrokerState;
+use broker_core::pop::handle::ReceiptHandle;
+use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use grpc::code;
+use grpc::message::*;
+use protocol::header::{
+    AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
+};
+use protocol::{RemotingCommand, request_code};
+
+use super::delivery::DeliveryStream;
+use super::session::LEASE_MS;
+use super::{GrpcCaller, GrpcGateway, filter_of, group_of, topic_of};
+use crate::authorization::Authorized;
+use crate::messaging::forward::forward_to_master;
+use crate::messaging::group_commit;
+use crate::messaging::leases::{self, AckOutcome, PoppedMessageId};
+use crate::messaging::pop::{
+    self, EmptyPopReason, PopAttemptOutcome, PopResult, ValidatedPopRequest,
+};
+use crate::messaging::pop_request::{self, ConsumeRequest, PopOptions};
+use crate::messaging::send_back::{SendBackRequest, send_back};
+use crate::messaging::worker::run_blocking;
+use crate::request_error::RequestError;
+
+/// Longest time that a consumer waits for messages in one call.
+pub(super) const MAX_POLL: Duration = Duration::from_secs(20);
+/// The response of a poll must be on its way this long before the client gives up.
+const POLL_MARGIN: Duration = Duration::from_millis(500);
+/// Limits for the time that a consumer has for a message, in ms.
+const INVISIBLE_MS: RangeInclusive<i64> = 10_000..=12 * 3_600_000;
+/// Time from a pop of a push consumer until the log names it as the holder. The response must have
+/// left by then: if the broker fails before, the next master would renew the leases for hours,
+/// for a client that never got the messages. Most messages are acknowledged sooner anyway.
+const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
+/// Most requests that one call has in flight to the master.
+const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
+
+/// How long a receive waits for messages, if the client asks for `asked` and gives the call up after
+/// `timeout`.
+fn poll_time(asked: Option<i64>, timeout: Option<Duration>) -> Duration {
+    let asked = asked.and_then(|millis| u64::try_from(millis).ok());
+    let poll = asked.map_or(MAX_POLL, Duration::from_millis).min(MAX_POLL);
+    timeout.map_or(poll, |left| poll.min(left.saturating_sub(POLL_MARGIN)))
+}
+
+/// Messages that are on lease for a call. If the call ends without them, they are free soon.
+struct UndeliveredMessages<'a> {
+    broker: &'a BrokerState,
+    job: &'a ValidatedPopRequest,
+    popped: Option<PopResult>,
+}
+
+impl Drop for UndeliveredMessages<'_> {
+    fn drop(&mut self) {
+        if let Some(popped) = &self.popped {
+            pop::release_undelivered(self.broker, self.job, popped);
+        }
+    }
+}
+
+fn invalid_handle(text: &str) -> Status {
+    Status::new(code::INVALID_RECEIPT_HANDLE, text)
+}
+
+/// Another consumer may have the message by now.
+fn expired_handle() -> Status {
+    invalid_handle("the receipt handle has expired, or the message is acknowledged")
+}
+
+fn no_message() -> Status {
+    Status::new(code::MESSAGE_NOT_FOUND, "NO_MESSAGE_IN_QUEUE")
+}
+
+impl GrpcGateway {
+    pub(super) async fn receive(
+        &self,
+        caller: &GrpcCaller,
+        request: ReceiveMessageRequest,
+    ) -> Result<DeliveryStream, Status> {
+        let (broker, received) = (&self.broker, Instant::now());
+        let session = self.session(caller)?;
+        let queue = request.message_queue.unwrap_or_default();
+        let subject = self.consumer(
+            caller,
+            request_code::POP_MESSAGE,
+            request.group,
+            queue.topic,
+        )?;
+        let is_push = request.auto_renew;
+        let invisible_ms = match request.invisible_duration {
+            Some(time) if !is_push => time.millis(),
+            _ => LEASE_MS,
+        };
+        if !INVISIBLE_MS.contains(&invisible_ms) {
+            return Err(Status::new(
+                code::ILLEGAL_INVISIBLE_TIME,
+                "the invisible duration must lie between 10 seconds and 12 hours",
+            ));
+        }
+        let filter = filter_of(request.filter_expression.as_ref());
+        if session.add_subscription(&subject, filter, is_push) {
+            Box::pin(session.heartbeat(&caller.principal)).await?;
+        }
+        let is_ordered = self.is_ordered(&subject.group);
+        let options = PopOptions {
+            // A push consumer polls all its queues at once, a simple one only one after the other.
+            queue_id: if is_ordered && is_push { queue.id } else { -1 },
+            max_count: request.batch_size.min(MAX_BATCH as i32),
+            invisible_ms,
+            filter,
+            from_last: true,
+            attempt: is_ordered.then(|| request.attempt_id.unwrap_or_default().into()),
+            connection: session.id(),
+        };
+        let job = Arc::new(pop_request::validate(
+            broker,
+            &broker.node.config(),
+            &subject,
+            options,
+        )?);
+        let asked = request.long_polling_timeout.map(|time| time.millis());
+        let poll = poll_time(asked, caller.call.timeout());
+        let popped = match pop::attempt(broker, &job) {
+            PopAttemptOutcome::Popped(popped) => *popped,
+            PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
+            PopAttemptOutcome::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
+                return Err(no_message());
+            }
+            _ => match Box::pin(pop::pop(broker, &job, received + poll, || {
+                session.is_open()
+            }))
+            .await
+            {
+                Ok(popped) => popped,
+                Err(EmptyPopReason::Refused(refused)) => return Err(refused.into()),
+                Err(EmptyPopReason::Nothing) => return Err(no_message()),
+                Err(EmptyPopReason::TooMany) => {
+                    let text = "too many consumers are waiting for messages";
+                    return Err(Status::new(code::TOO_MANY_REQUESTS, text));
+                }
+            },
+        };
+        let target = popped.target;
+        let mut undelivered = UndeliveredMessages {
+            broker,
+            job: &job,
+            popped: Some(popped),
+        };
+        group_commit::write(broker).await;
+        target.wait(broker, 0, Instant::now()).await?;
+        let popped = undelivered.popped.take_if(|_| session.is_open());
+        let popped = popped.ok_or_else(no_message)?;
+        if is_push {
+            for part in &popped.parts {
+                session.track_leases(&job.group, job.topic.name(), part.queue, part.batch);
+            }
+            let (session, count) = (Arc::clone(&session), popped.parts.len());
+            tokio::spawn(async move {
+                tokio::time::sleep(HOLDER_RECORD_DELAY).await;
+                session.record_holder(count);
+            });
+        }
+        Ok(DeliveryStream::new(broker, &job, popped))
+    }
+
+    /// Returns an entry for each of the request.
+    pub(super) async fn acknowledge(
+        &self,
+        caller: &GrpcCaller,
+        request: AckMessageRequest,
+    ) -> Result<Vec<AckMessageResultEntry>, Status> {
+        self.session(caller)?;
+        let subject = self.consumer(
+            caller,
+            request_code::ACK_MESSAGE,
+            request.group,
+            request.topic,
+        )?;
+        let mut handles = Vec::with_capacity(request.entries.len());
+        let entry = |entry: AckMessageEntry| {
+            let parsed = self.parse_handle(&entry.receipt_handle);
+            AckMessageResultEntry {
+                status: parsed.map(|handle| handles.push(handle)).err(),
+                message_id: entry.message_id,
+                receipt_handle: entry.receipt_handle,
+            }
+        };
+        let mut entries: Vec<_> = request.entries.into_iter().map(entry).collect();
+        let outcomes = if self.broker.node.is_master() {
+            self.acknowledge_here(&subject, &handles).await?
+        } else {
+            Box::pin(self.acknowledge_at_master(&subject, &handles)).await
+        };
+        let parsed = entries.iter_mut().filter(|entry| entry.status.is_none());
+        for (entry, outcome) in parsed.zip(outcomes) {
+            entry.status = Some(outcome);
+        }
+        Ok(entries)
+    }
+
+    async fn acknowledge_here(
+        &self,
+        subject: &Authorized<ConsumeRequest<'_>>,
+        handles: &[ReceiptHandle],
+    ) -> Result<Vec<Status>, Status> {
+        let broker = &self.broker;
+        leases::loaded(broker).await;
+        let messages: Vec<PoppedMessageId> = handles.iter().map(Into::into).collect();
+        let (mut writer, now) = (PopLeaseRecordWriter::default(), broker.node.clock.now_ms());
+        let mut outcomes = Vec::with_capacity(handles.len());
+        leases::acknowledge_all(broker, subject, &messages, &mut writer, |outcome| {
+            let handle = &handles[outcomes.len()];
+            let ends = handle.batch.pop_time.saturating_add(handle.invisible_ms);
+            outcomes.push(match outcome {
+                AckOutcome::Released => Status::ok(),
+                // The client repeats an acknowledgement if it got no response to the first one.
+                AckOutcome::EndedBefore if now < ends => Status::ok(),
+                AckOutcome::EndedBefore | AckOutcome::NotHeld => expired_handle(),
+            });
+        });
+        self.store_leases(&mut writer).await?;
+        Ok(outcomes)
+    }
+
+    async fn acknowledge_at_master(
+        &self,
+        subject: &Authorized<ConsumeRequest<'_>>,
+        handles: &[ReceiptHandle],
+    ) -> Vec<Status> {
+        let acknowledge = async |handle: &ReceiptHandle| {
+            let header = AckMessageRequestHeader {
+                consumer_group: subject.group.to_string(),
+                topic: stored_topic(subject, handle),
+                queue_id: handle.queue.id,
+                extra_info: handle.to_string(),
+                offset: handle.offset,
+            };
+            let request = RemotingCommand::request(subject.code).with_header(&header);
+            let response = self.ask_master(subject, &request).await;
+            response.map_or_else(Status::from, |_| Status::ok())
+        };
+        let mut outcomes = Vec::with_capacity(handles.len());
+        for some in handles.chunks(MAX_FORWARDED_ACKS) {
+            let mut calls = Vec::new();
+            for handle in some {
+                calls.push(acknowledge(handle));
+            }
+            outcomes.extend(futures::future::join_all(calls).await);
+        }
+        outcomes
+    }
+
+    pub(super) async fn change_invisible_time(
+        &self,
+        caller: &GrpcCaller,
+        request: ChangeInvisibleDurationRequest,
+    ) -> Result<ChangeInvisibleDurationResponse, Status> {
+        let (broker, code) = (&self.broker, request_code::CHANGE_MESSAGE_INVISIBLETIME);
+        self.session(caller)?;
+        let subject = self.consumer(caller, code, request.group, request.topic)?;
+        let invisible_ms = request.invisible_duration.unwrap_or_default().millis();
+        if !(0..=*INVISIBLE_MS.end()).contains(&invisible_ms) {
+            return Err(Status::new(
+                code::ILLEGAL_INVISIBLE_TIME,
+                "the invisible duration must lie between 0 and 12 hours",
+            ));
+        }
+        let handle = self.parse_handle(&request.receipt_handle)?;
+        let batch = if broker.node.is_master() {
+            leases::loaded(broker).await;
+            let (message, mut writer) = ((&handle).into(), PopLeaseRecordWriter::default());
+            let batch =
+                leases::change_invisible_time(broker, &subject, message, invisible_ms, &mut writer);
+            self.store_leases(&mut writer).await?;
+            batch.ok_or_else(expired_handle)?
+        } else {
+            let header = ChangeInvisibleTimeRequestHeader {
+                topic: stored_topic(&subject, &handle),
+                consumer_group: subject.group.to_string(),
+                queue_id: handle.queue.id,
+                extra_info: handle.to_string(),
+                offset: handle.offset,
+                invisible_time: invisible_ms,
+            };
+            let request = RemotingCommand::request(code).with_header(&header);
+            let response = self.ask_master(&subject, &request).await?;
+            let new: ChangeInvisibleTimeResponseHeader =
+                response.header().map_err(RequestError::from)?;
+            PopBatchId {
+                start: handle.offset,
+                pop_time: new.pop_time,
+            }
+        };
+        let handle = ReceiptHandle {
+            batch,
+            invisible_ms,
+            ..handle
+        };
+        Ok(ChangeInvisibleDurationResponse {
+            receipt_handle: handle.to_string(),
+            ..ChangeInvisibleDurationResponse::default()
+        })
+    }
+
+    /// Copies a message to the dead-letter topic and acknowledges it. If the broker stops in
+    /// between, both topics have it.
+    pub(super) async fn move_to_dlq(
+        &self,
+        caller: &GrpcCaller,
+        request: ForwardMessageToDeadLetterQueueRequest,
+    ) -> Result<ForwardMessageToDeadLetterQueueResponse, Status> {
+        self.session(caller)?;
+        let subject = self.consumer(
+            caller,
+            request_code::ACK_MESSAGE,
+            request.group,
+            request.topic,
+        )?;
+        let message = PoppedMessageId::from(&self.parse_handle(&request.receipt_handle)?);
+        pop_request::on_master(&self.broker)?;
+        leases::loaded(&self.broker).await;
+        // Both steps are taken also if the client stops waiting.
+        let moved = run_blocking(&self.broker, move |broker| {
+            let Some(position) = leases::position_if_held(broker, &subject, message) else {
+                return Ok(None);
+            };
+            let request = subject.principal().authorize(SendBackRequest {
+                group: subject.group.to_string(),
+                position,
+                delay_level: -1,
+                max_reconsume_times: None,
+                unit_mode: false,
+            })?;
+            send_back(broker, &request)?;
+            let mut writer = PopLeaseRecordWriter::default();
+            leases::acknowledge_all(broker, &subject, &[message], &mut writer, |_| {});
+            let target = leases::store_for_response(broker, &mut writer)?;
+            broker.store.drive();
+            Ok(Some(target))
+        });
+        let target = moved.await?.ok_or_else(expired_handle)?;
+        target.wait(&self.broker, 0, Instant::now()).await?;
+        Ok(ForwardMessageToDeadLetterQueueResponse::default())
+    }
+
+    /// Authorizes the group and the topic of a call.
+    pub(super) fn consumer(
+        &self,
+        caller: &GrpcCaller,
+        code: i32,
+        group: Option<Resource>,
+        topic: Option<Resource>,
+    ) -> Result<Authorized<ConsumeRequest<'static>>, Status> {
+        let request = ConsumeRequest::new(code, group_of(group)?, topic_of(topic)?);
+        Ok(caller.principal.authorize(request)?)
+    }
+
+    fn parse_handle(&self, text: &str) -> Result<ReceiptHandle, Status> {
+        let handle: ReceiptHandle = text
+            .parse()
+            .map_err(|_| invalid_handle("this is no receipt handle"))?;
+        if *handle.broker_name == *self.broker.node.name() {
+            Ok(handle)
+        } else {
+            Err(invalid_handle("the receipt handle is from another broker"))
+        }
+    }
+
+    async fn store_leases(&self, writer: &mut PopLeaseRecordWriter) -> Result<(), RequestError> {
+        let target = leases::store_for_response(&self.broker, writer)?;
+        group_commit::write(&self.broker).await;
+        target.wait(&self.broker, 0, Instant::now()).await
+    }
+
+    async fn ask_master(
+        &self,
+        subject: &Authorized<ConsumeRequest<'_>>,
+        request: &RemotingCommand,
+    ) -> Result<RemotingCommand, RequestError> {
+        RequestError::check(forward_to_master(&self.broker, subject.principal(), request).await?)
+    }
+}
+
+/// The topic in which the message is stored.
+fn stored_topic(subject: &ConsumeRequest<'_>, handle: &ReceiptHandle) -> String {
+    let source = handle.queue.source;
+    source.topic(&subject.group, &subject.topic).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_poll_ends_before_its_client_gives_up() {
+        let seconds = Duration::from_secs;
+        for (asked, timeout, expected) in [
+            (Some(5_000), Some(seconds(8)), seconds(5)),
+            (Some(5_000), Some(seconds(5)), Duration::from_millis(4_500)),
+            (Some(5_000), Some(Duration::from_millis(100)), seconds(0)),
+            (Some(60_000), None, seconds(20)),
+            (None, Some(seconds(3)), Duration::from_millis(2_500)),
+            (Some(-1), None, seconds(20)),
+        ] {
+            assert_eq!(poll_time(asked, timeout), expected, "{asked:?} {timeout:?}");
+        }
+    }
+}

@@ -1,0 +1,393 @@
+//! Stored messages as gRPC clients get them. The messages of a response are translated one after the
+//! other into the same value, whose strings keep their memory, and only when the client is ready for
+//! them.
+
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+
+use broker_core::BrokerState;
+use bytes::Bytes;
+use grpc::GrpcResponseChunk;
+use grpc::message::{
+    Message, ReceiveMessageResponse, RecoverOrphanedTransactionCommand, Resource, Status,
+    SystemProperties, TelemetryCommand, Timestamp, digest, encoding, message_type,
+};
+use md5::Digest as _;
+use memory::MemoryReservation;
+use protocol::compression::decompress;
+use protocol::message::{MessageRecordView, properties, property, sys_flag};
+
+use super::messages::{self, BORN_HOST, PRIORITY, RESERVED, TRACE_CONTEXT, TransactionId};
+use crate::messaging::pop::{PopResult, ValidatedPopRequest};
+use crate::messaging::pop_request;
+
+/// Limit of a decompressed body. No client sends a longer one.
+const MAX_BODY: u64 = 64 << 20;
+/// About how much longer a message is in a response than in the log.
+const BYTES_ADDED_TO_RECORD: usize = 128;
+
+/// The responses to ReceiveMessage: the status, the messages, and the time of the delivery.
+pub(super) struct DeliveryStream {
+    records: Bytes,
+    _memory: Option<MemoryReservation>,
+    /// For each queue that is left, the last one first.
+    parts: Vec<DeliveredBatch>,
+    /// Messages that are left.
+    count: usize,
+    is_begun: bool,
+    now_ms: i64,
+    translator: MessageTranslator,
+    response: ReceiveMessageResponse,
+}
+
+struct DeliveredBatch {
+    /// Place of the records that are left.
+    records: std::ops::Range<usize>,
+    /// Their receipt handles without the offset.
+    handle_prefix: String,
+    /// In an ordered queue: how many times each was handed out before.
+    repeats: std::vec::IntoIter<u16>,
+}
+
+impl DeliveryStream {
+    pub(super) fn new(broker: &BrokerState, job: &ValidatedPopRequest, popped: PopResult) -> Self {
+        let count = popped.parts.iter().map(|part| part.offsets.len()).sum();
+        let parts = popped.parts.into_iter().rev().map(|part| DeliveredBatch {
+            handle_prefix: pop_request::handle(broker, job, &part, 0).batch_prefix(),
+            records: part.records,
+            repeats: part.repeats.into_vec().into_iter(),
+        });
+        let message = Message {
+            // Also for the messages of a retry topic.
+            topic: Some(Resource::named(job.topic.name())),
+            system_properties: Some(SystemProperties {
+                invisible_duration: Some(messages::duration(job.invisible_ms)),
+                ..SystemProperties::default()
+            }),
+            ..Message::default()
+        };
+        Self {
+            parts: parts.collect(),
+            records: popped.records.freeze(),
+            _memory: popped.memory,
+            count,
+            is_begun: false,
+            now_ms: broker.node.clock.now_ms(),
+            translator: MessageTranslator::default(),
+            response: ReceiveMessageResponse {
+                message: Some(message),
+                ..ReceiveMessageResponse::default()
+            },
+        }
+    }
+}
+
+impl Iterator for DeliveryStream {
+    type Item = GrpcResponseChunk;
+
+    fn next(&mut self) -> Option<GrpcResponseChunk> {
+        let left = self.records.len() - self.parts.last()?.records.start;
+        let mut chunk =
+            GrpcResponseChunk::for_remaining(left + (self.count + 1) * BYTES_ADDED_TO_RECORD);
+        if !std::mem::replace(&mut self.is_begun, true) {
+            chunk.push(&ReceiveMessageResponse {
+                status: Some(Status::ok()),
+                ..ReceiveMessageResponse::default()
+            });
+        }
+        while let Some(part) = self.parts.last_mut() {
+            let Ok(record) = MessageRecordView::parse(&self.records[part.records.clone()]) else {
+                self.parts.pop();
+                continue;
+            };
+            if chunk.is_full() {
+                return Some(chunk);
+            }
+            part.records.start += record.size;
+            self.count = self.count.saturating_sub(1);
+            let message = self.response.message.get_or_insert_default();
+            let system = self.translator.fill(message, &record, &self.records);
+            let handle = system.receipt_handle.get_or_insert_default();
+            handle.clone_from(&part.handle_prefix);
+            handle.push_str(itoa::Buffer::new().format(record.queue_offset));
+            let repeats = part
+                .repeats
+                .next()
+                .map_or(record.reconsume_times, i32::from);
+            system.delivery_attempt = Some(repeats.saturating_add(1));
+            chunk.push(&self.response);
+            // It may be a decompressed copy.
+            self.response.message.get_or_insert_default().body = Bytes::new();
+        }
+        chunk.push(&ReceiveMessageResponse {
+            delivery_timestamp: Some(Timestamp::of_millis(self.now_ms)),
+            ..ReceiveMessageResponse::default()
+        });
+        Some(chunk)
+    }
+}
+
+/// The command that asks a producer what became of the half message in `stored`.
+pub(super) fn transaction_check_command(stored: &Bytes) -> Option<TelemetryCommand> {
+    let record = MessageRecordView::parse(stored).ok()?;
+    let mut message = Message {
+        topic: Some(Resource::named(record.topic_str())),
+        ..Message::default()
+    };
+    let system = MessageTranslator::default().fill(&mut message, &record, stored);
+    let transaction = TransactionId {
+        log_offset: record.physical_offset,
+        queue_offset: record.queue_offset,
+        message_id: system.message_id.as_str().into(),
+    };
+    Some(TelemetryCommand {
+        status: Some(Status::ok()),
+        recover_orphaned_transaction_command: Some(RecoverOrphanedTransactionCommand {
+            transaction_id: transaction.to_string(),
+            message: Some(message),
+        }),
+        ..TelemetryCommand::default()
+    })
+}
+
+/// Remembers which addresses the message has as text, because neighbours mostly share them.
+#[derive(Default)]
+struct MessageTranslator {
+    born_host: Option<IpAddr>,
+    store_host: Option<SocketAddr>,
+}
+
+/// The properties that have fields of their own.
+#[derive(Default)]
+struct StoredSystemProperties<'a> {
+    tag: Option<&'a str>,
+    keys: Option<&'a str>,
+    id: Option<&'a str>,
+    group: Option<&'a str>,
+    trace_context: Option<&'a str>,
+    born_host: Option<&'a str>,
+    delivery_ms: Option<&'a str>,
+    delay_level: Option<&'a str>,
+    priority: Option<&'a str>,
+    transaction: Option<&'a str>,
+}
+
+impl MessageTranslator {
+    /// Sets all fields of `message` that come from the record, except the topic. `record` lies in
+    /// `stored`. `message` must be the one of the last call, if there was one.
+    fn fill<'m>(
+        &mut self,
+        message: &'m mut Message,
+        record: &MessageRecordView<'_>,
+        stored: &Bytes,
+    ) -> &'m mut SystemProperties {
+        let text = match std::str::from_utf8(record.properties) {
+            Ok(text) => text.into(),
+            Err(_) => String::from_utf8_lossy(record.properties),
+        };
+        let mut own = StoredSystemProperties::default();
+        message.user_properties.clear();
+        for (name, value) in text_properties(&text) {
+            let field = match name {
+                property::TAGS => &mut own.tag,
+                property::KEYS => &mut own.keys,
+                property::UNIQ_KEY => &mut own.id,
+                property::SHARDING_KEY => &mut own.group,
+                TRACE_CONTEXT => &mut own.trace_context,
+                BORN_HOST => &mut own.born_host,
+                property::TIMER_DELIVER_MS => &mut own.delivery_ms,
+                property::DELAY => &mut own.delay_level,
+                PRIORITY => &mut own.priority,
+                property::TRAN_MSG => &mut own.transaction,
+                _ => {
+                    if !RESERVED.contains(&name) {
+                        message
+                            .user_properties
+                            .insert(name.to_owned(), value.to_owned());
+                    }
+                    continue;
+                }
+            };
+            *field = Some(value);
+        }
+        let system = message.system_properties.get_or_insert_default();
+        (message.body, system.body_encoding) = body(record.sys_flag, stored.slice_ref(record.body));
+        let body_digest = system.body_digest.get_or_insert_default();
+        body_digest.kind = digest::MD5;
+        set_md5(&mut body_digest.checksum, &message.body);
+        let delivery_ms = own.delivery_ms.and_then(|time| time.parse().ok());
+        system.delivery_timestamp = delivery_ms.map(Timestamp::of_millis);
+        system.priority = own.priority.and_then(|priority| priority.parse().ok());
+        let is_delayed = delivery_ms.is_some() || own.delay_level.is_some_and(|level| level != "0");
+        system.message_type = match own.transaction {
+            Some("true") => message_type::TRANSACTION,
+            _ if is_delayed => message_type::DELAY,
+            _ if own.group.is_some() => message_type::FIFO,
+            _ if system.priority.is_some() => message_type::PRIORITY,
+            _ => message_type::NORMAL,
+        };
+        set_optional(&mut system.tag, own.tag);
+        set_optional(&mut system.message_group, own.group);
+        set_optional(&mut system.trace_context, own.trace_context);
+        system.keys.clear();
+        let keys = own.keys.unwrap_or_default().split_whitespace();
+        system.keys.extend(keys.map(str::to_owned));
+        match own.id {
+            Some(id) => id.clone_into(&mut system.message_id),
+            None => system.message_id = record.message_id().to_string(),
+        }
+        let born_host = own.born_host.is_none().then(|| record.born_host.ip());
+        if let Some(name) = own.born_host {
+            name.clone_into(&mut system.born_host);
+        } else if born_host != self.born_host {
+            system.born_host.clear();
+            // Writing to a String cannot fail.
+            let _ = write!(system.born_host, "{}", record.born_host.ip());
+        }
+        self.born_host = born_host;
+        if self.store_host.replace(record.store_host) != Some(record.store_host) {
+            system.store_host = record.store_host.to_string();
+        }
+        system.born_timestamp = Some(Timestamp::of_millis(record.born_timestamp));
+        system.store_timestamp = Some(Timestamp::of_millis(record.store_timestamp));
+        system.queue_id = record.queue_id;
+        system.queue_offset = Some(record.queue_offset);
+        system
+    }
+}
+
+/// [`properties`] of a text that is known to be UTF-8. The separators are ASCII.
+fn text_properties(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let part = move |bytes: &[u8]| {
+        let start = bytes.as_ptr().addr() - text.as_ptr().addr();
+        &text[start..start + bytes.len()]
+    };
+    properties(text.as_bytes()).map(move |(name, value)| (part(name), part(value)))
+}
+
+fn set_optional(field: &mut Option<String>, value: Option<&str>) {
+    match value {
+        Some(value) => value.clone_into(field.get_or_insert_default()),
+        None => *field = None,
+    }
+}
+
+/// The digest with which Java's, Go's, Python's and Node's clients check a body. Node's needs one.
+fn set_md5(text: &mut String, body: &[u8]) {
+    const HEX: &[u8; 16] = b"0123456789ABCDEF";
+    text.clear();
+    for byte in md5::Md5::digest(body) {
+        text.extend([byte >> 4, byte & 15].map(|digit| char::from(HEX[usize::from(digit)])));
+    }
+}
+
+/// The body for a consumer, and its [`encoding`]. Not all gRPC clients can read what remoting
+/// producers compress, so it is decompressed here. If that fails, it is marked `GZIP`, as upstream
+/// marks every compression, so that no application takes it for the content.
+fn body(flags: i32, stored: Bytes) -> (Bytes, i32) {
+    if flags & sys_flag::COMPRESSED == 0 {
+        return (stored, encoding::IDENTITY);
+    }
+    match decompress(flags, &stored, MAX_BODY + 1) {
+        Ok(content) if content.len() as u64 <= MAX_BODY => (content.into(), encoding::IDENTITY),
+        _ => (stored, encoding::GZIP),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use flate2::Compression;
+    use flate2::write::ZlibEncoder;
+    use protocol::message::MessageRecord;
+
+    use super::*;
+
+    #[test]
+    fn a_record_replaces_the_message_before_it_and_is_delivered_plain() {
+        let text = b"text ".repeat(100);
+        let mut zlib = ZlibEncoder::new(Vec::new(), Compression::default());
+        zlib.write_all(&text).unwrap();
+        let host = "10.0.0.1:10911".parse().unwrap();
+        let mut bytes = Vec::new();
+        MessageRecord {
+            queue_id: 1,
+            flag: 0,
+            queue_offset: 2,
+            physical_offset: 3,
+            sys_flag: sys_flag::COMPRESSED,
+            born_timestamp: 1_500,
+            born_host: host,
+            store_timestamp: 2_500,
+            store_host: host,
+            reconsume_times: 0,
+            prepared_transaction_offset: 0,
+            body: &zlib.finish().unwrap(),
+            topic: b"T",
+            properties: b"TAGS\x01t\x02colour\x01red\x02UNIQ_KEY\x01ID\x02CLUSTER\x01c\x02",
+        }
+        .encode(&mut bytes)
+        .unwrap();
+        // Nothing of the message before stays.
+        let mut got = Message {
+            user_properties: [("size".to_owned(), "1".to_owned())].into(),
+            system_properties: Some(SystemProperties {
+                keys: vec!["key".to_owned()],
+                message_group: Some("group".to_owned()),
+                ..SystemProperties::default()
+            }),
+            ..Message::default()
+        };
+        let bytes = Bytes::from(bytes);
+        let record = MessageRecordView::parse(&bytes).unwrap();
+        MessageTranslator::default().fill(&mut got, &record, &bytes);
+        assert_eq!(got.body, text);
+        assert_eq!(got.user_properties.len(), 1);
+        let system = got.system_properties.unwrap();
+        assert_eq!(
+            (&*system.message_id, system.tag.as_deref()),
+            ("ID", Some("t"))
+        );
+        let born = system.born_timestamp.unwrap();
+        assert_eq!((born.seconds, born.nanos), (1, 500_000_000));
+        assert_eq!((system.keys.len(), system.message_group), (0, None));
+        assert_eq!(
+            (&*system.born_host, &*system.store_host),
+            ("10.0.0.1", "10.0.0.1:10911")
+        );
+        let mut digest = "of the last message".to_owned();
+        set_md5(&mut digest, b"abc");
+        assert_eq!(digest, "900150983CD24FB0D6963F7D28E17F72");
+    }
+
+    #[test]
+    fn every_compression_is_undone_or_marked() {
+        use base64::Engine as _;
+        // From the compressors of the Java client 5.3.3: LZ4, ZSTD, zlib.
+        for (flags, recorded) in [
+            (
+                0x101,
+                "BCJNGGBwczYAAACfYW4gb3JkZXIgCQD//////////////////////////////////////////////ypQcmRlciAAAAAA",
+            ),
+            (0x201, "KLUv/QBYjAAASGFuIG9yZGVyIAEAHIN8OQIBAAA="),
+            (
+                0x301,
+                "eF7txrEJADAIALBXfE3QVcH/h/5Rkik5sVd9kSIiIiIiIiIiIiIiIiIiIiIi/+YB30FgrQ==",
+            ),
+        ] {
+            let stored = base64::prelude::BASE64_STANDARD.decode(recorded).unwrap();
+            let content = Bytes::from("an order ".repeat(1000));
+            assert_eq!(
+                body(flags, stored.clone().into()),
+                (content, encoding::IDENTITY)
+            );
+            for (flags, stored) in [(flags, &stored[..20]), (0x401, &stored)] {
+                assert_eq!(
+                    body(flags, Bytes::copy_from_slice(stored)),
+                    (Bytes::copy_from_slice(stored), encoding::GZIP)
+                );
+            }
+        }
+    }
+}

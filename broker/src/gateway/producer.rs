@@ -1,0 +1,255 @@
+//! The calls of producers: send, end a transaction, recall.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Instant;
+
+use broker_core::metadata::topic::Topic;
+use grpc::code;
+use grpc::message::*;
+use protocol::message::sys_flag;
+use protocol::send::SendHeader;
+use protocol::{EscapedHeaderText, request_code, response_code};
+use smallvec::SmallVec;
+
+use super::messages::{self, TransactionId};
+use super::session::GrpcSession;
+use super::{GrpcCaller, GrpcGateway, topic_not_found, topic_of};
+use crate::authorization::Principal;
+use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
+use crate::messaging::group_commit::{self, DurabilityTarget};
+use crate::messaging::put::{
+    MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
+    wait_for_new_topic,
+};
+use crate::messaging::recall::{RecallRequest, recall};
+use crate::messaging::transactions::TransactionDecision;
+use crate::messaging::worker::run_blocking;
+use crate::request_error::RequestError;
+
+thread_local! {
+    /// Reused for the next message: those of the appender, and the properties as text.
+    static BUFFERS: RefCell<(PutMessageBuffers, Vec<u8>)> = RefCell::default();
+}
+
+/// A message that is appended, and what its entry in the response waits for.
+struct PendingSend {
+    entry: usize,
+    target: DurabilityTarget,
+    /// Success, or that no slave has the message.
+    code: i32,
+    bytes: usize,
+    /// Set if the name servers may not know the topic yet.
+    new_topic: Option<Arc<Topic>>,
+}
+
+impl GrpcGateway {
+    /// Appends all messages, and then waits for them. Returns an entry for each.
+    pub(super) async fn send(
+        &self,
+        caller: &GrpcCaller,
+        request: SendMessageRequest,
+    ) -> Result<Vec<SendResultEntry>, Status> {
+        let (broker, received) = (&self.broker, Instant::now());
+        let session = self.session(caller)?;
+        let mut entries = Vec::with_capacity(request.messages.len());
+        let mut pending = SmallVec::<[PendingSend; 1]>::new();
+        {
+            let appender = MessageAppender {
+                broker,
+                config: &broker.node.config(),
+                table: &broker.metadata.topics.table(),
+            };
+            for message in request.messages {
+                match append(
+                    &appender,
+                    &session,
+                    &caller.principal,
+                    message,
+                    entries.len(),
+                ) {
+                    Ok((entry, appended)) => {
+                        entries.push(entry);
+                        pending.push(appended);
+                    }
+                    Err(status) => entries.push(failed(status)),
+                }
+            }
+        }
+        group_commit::write(broker).await;
+        for mut send in pending {
+            if let Some(topic) = &send.new_topic {
+                match Box::pin(wait_for_new_topic(broker, topic)).await {
+                    Some(end) => send.target.end = send.target.end.max(end),
+                    None => send.code = response_code::FLUSH_DISK_TIMEOUT,
+                }
+            }
+            match send.target.wait(broker, send.bytes, received).await {
+                Ok(()) if send.code == response_code::SUCCESS => {}
+                Ok(()) => entries[send.entry] = failed(RequestError::new(send.code, "").into()),
+                Err(refused) => entries[send.entry] = failed(refused.into()),
+            }
+        }
+        Ok(entries)
+    }
+
+    pub(super) async fn end(
+        &self,
+        caller: &GrpcCaller,
+        request: grpc::message::EndTransactionRequest,
+    ) -> Result<EndTransactionResponse, Status> {
+        let (broker, received) = (&self.broker, Instant::now());
+        self.session(caller)?;
+        let topic = topic_of(request.topic)?;
+        let id = TransactionId::parse(&request.transaction_id).ok_or_else(|| {
+            Status::new(
+                code::INVALID_TRANSACTION_ID,
+                "this is no id of a transaction",
+            )
+        })?;
+        let ending = caller.principal.authorize(EndTransactionRequest {
+            producer_group: topic.clone(),
+            topic: Some(topic),
+            position: id.log_offset,
+            queue_offset: id.queue_offset,
+            decision: match request.resolution {
+                resolution::COMMIT => TransactionDecision::Commit,
+                resolution::ROLLBACK => TransactionDecision::Rollback,
+                _ => TransactionDecision::Unknown,
+            },
+        })?;
+        let ended = {
+            let appender = MessageAppender {
+                broker,
+                config: &broker.node.config(),
+                table: &broker.metadata.topics.table(),
+            };
+            end_in_memory(&appender, &ending)?
+        };
+        let target = match ended {
+            Some(target) => target,
+            None => run_blocking(broker, move |broker| end_from_disk(broker, &ending)).await?,
+        };
+        group_commit::write(broker).await;
+        target.wait(broker, 0, received).await?;
+        Ok(EndTransactionResponse::default())
+    }
+
+    pub(super) async fn recall(
+        &self,
+        caller: &GrpcCaller,
+        request: RecallMessageRequest,
+    ) -> Result<RecallMessageResponse, Status> {
+        self.session(caller)?;
+        let topic = topic_of(request.topic)?;
+        let request = caller.principal.authorize(RecallRequest {
+            producer_group: topic.clone(),
+            topic,
+            handle: request.recall_handle,
+            is_forwarded: false,
+        })?;
+        Ok(RecallMessageResponse {
+            message_id: recall(&self.broker, request).await?,
+            ..RecallMessageResponse::default()
+        })
+    }
+}
+
+fn failed(status: Status) -> SendResultEntry {
+    SendResultEntry {
+        status: Some(status),
+        ..SendResultEntry::default()
+    }
+}
+
+/// Checks a message and appends it. `entry` is its index in the request.
+fn append(
+    appender: &MessageAppender<'_>,
+    session: &Arc<GrpcSession>,
+    principal: &Principal,
+    mut message: Message,
+    entry: usize,
+) -> Result<(SendResultEntry, PendingSend), Status> {
+    let broker = appender.broker;
+    let name = topic_of(message.topic.take())?;
+    let light_queue;
+    let topic = match appender.table.get(&name) {
+        Some(topic) => topic,
+        None => {
+            light_queue = broker.metadata.topics.get(&name);
+            light_queue.as_ref().ok_or_else(|| topic_not_found(&name))?
+        }
+    };
+    let max_body = usize::try_from(appender.config.max_message_size).unwrap_or(0);
+    BUFFERS.with_borrow_mut(|(buffers, properties)| {
+        let sent = messages::validate_message(&name, message, max_body, properties)?;
+        let attribute = topic
+            .config
+            .attributes
+            .get("message.type")
+            .map(String::as_str);
+        if !messages::accepted_message_types(attribute).contains(&sent.kind) {
+            let kind = attribute.unwrap_or("NORMAL");
+            return Err(Status::new(
+                code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
+                format!("the topic {name} takes only messages of the type {kind}"),
+            ));
+        }
+        let is_half = sent.kind == message_type::TRANSACTION;
+        let (group, queues) = (sent.group.as_deref(), topic.config.write_queue_nums);
+        let mut header = SendHeader::default();
+        header.topic = name.as_str().into();
+        header.queue_id = group.map_or(-1, |group| messages::queue_of_group(group, queues));
+        header.properties = EscapedHeaderText::plain(properties);
+        header.born_timestamp = match sent.born_timestamp {
+            0 => broker.node.clock.now_ms(),
+            time => time,
+        };
+        if is_half {
+            header.sys_flag = sys_flag::TRANSACTION_PREPARED;
+        }
+        let request = principal.authorize(ProducerSendRequest {
+            code: request_code::SEND_MESSAGE_V2,
+            header: &header,
+            body: &sent.body,
+            batch: false,
+            limits_retries: false,
+            in_flight: 0,
+        })?;
+        if session.add_publication(principal, &name) {
+            // Otherwise nobody could be asked for a transaction until the next heartbeat.
+            session.register(principal)?;
+        }
+        let era = broker.acks.epoch();
+        let stored = appender
+            .put(buffers, &request)
+            .inspect_err(|_| broker.node.stats.put_failed())?;
+        let transaction = is_half.then(|| TransactionId {
+            log_offset: stored.appended.phy_offset.cast_signed(),
+            queue_offset: stored.appended.queue_offset,
+            message_id: sent.message_id.as_str().into(),
+        });
+        let result = SendResultEntry {
+            status: Some(Status::ok()),
+            transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
+            message_id: sent.message_id,
+            offset: stored.appended.queue_offset,
+            recall_handle: match stored.ticket {
+                Some(TransactionOrRecallHandle::Recall(handle)) => handle.into(),
+                _ => String::new(),
+            },
+        };
+        let pending = PendingSend {
+            entry,
+            target: DurabilityTarget {
+                level: stored.level,
+                end: stored.appended.end,
+                era,
+            },
+            code: stored.code,
+            bytes: sent.body.len() + properties.len(),
+            new_topic: (!stored.topic.is_registered()).then(|| Arc::clone(&stored.topic)),
+        };
+        Ok((result, pending))
+    })
+}

@@ -1,0 +1,204 @@
+//! Checks the requests of consumers that pop, in the same order as upstream `PopMessageProcessor`.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+use broker_core::filter::SubscriptionFilter;
+use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic, perm};
+use broker_core::pop::PopTopicKind;
+use broker_core::pop::handle::{ORDERED, ReceiptHandle};
+use broker_core::pop::queue::MAX_BATCH;
+use config::broker::BrokerConfig;
+use protocol::response_code;
+
+use super::pop::{PoppedQueueBatch, ValidatedPopRequest};
+use super::subscription;
+use crate::authorization::{AccessControlled, AclResources, Authorized, consumed};
+use crate::request_error::RequestError;
+
+/// A request of a consumer group for the messages of a topic, or about their leases.
+pub(crate) struct ConsumeRequest<'a> {
+    /// The request's code.
+    pub(crate) code: i32,
+    pub(crate) group: Cow<'a, str>,
+    /// The original topic, also for messages of a retry topic.
+    pub(crate) topic: Cow<'a, str>,
+}
+
+impl<'a> ConsumeRequest<'a> {
+    pub(crate) fn new(
+        code: i32,
+        group: impl Into<Cow<'a, str>>,
+        topic: impl Into<Cow<'a, str>>,
+    ) -> Self {
+        Self {
+            code,
+            group: group.into(),
+            topic: topic.into(),
+        }
+    }
+}
+
+impl AccessControlled for ConsumeRequest<'_> {
+    fn code(&self) -> i32 {
+        self.code
+    }
+
+    fn resources(&self) -> AclResources<'_> {
+        consumed(&self.group, &self.topic)
+    }
+}
+
+/// What a consumer asks of a pop.
+pub(crate) struct PopOptions<'a> {
+    /// Negative for any queue.
+    pub(crate) queue_id: i32,
+    pub(crate) max_count: i32,
+    pub(crate) invisible_ms: i64,
+    /// Type and text of the filter. An empty text matches every message.
+    pub(crate) filter: (&'a str, &'a str),
+    /// The others are as in [`ValidatedPopRequest`].
+    pub(crate) from_last: bool,
+    pub(crate) attempt: Option<Box<str>>,
+    pub(crate) connection: u64,
+}
+
+pub(crate) fn validate(
+    broker: &Arc<BrokerState>,
+    config: &BrokerConfig,
+    request: &Authorized<ConsumeRequest<'_>>,
+    options: PopOptions<'_>,
+) -> Result<ValidatedPopRequest, RequestError> {
+    let mut job = job(broker, config, request, options.queue_id, options.attempt)?;
+    let (kind, expression) = options.filter;
+    if !expression.is_empty() {
+        job.filter =
+            subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
+    }
+    job.max_count = usize::try_from(options.max_count).unwrap_or(0).max(1);
+    job.invisible_ms = options.invisible_ms;
+    job.from_last = options.from_last;
+    job.connection = options.connection;
+    Ok(job)
+}
+
+/// A pop of this group, after the checks that all requests of this kind have in common.
+pub(crate) fn job(
+    broker: &Arc<BrokerState>,
+    config: &BrokerConfig,
+    request: &Authorized<ConsumeRequest<'_>>,
+    queue_id: i32,
+    attempt: Option<Box<str>>,
+) -> Result<ValidatedPopRequest, RequestError> {
+    let (group, topic) = (&*request.group, &*request.topic);
+    on_master(broker)?;
+    let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
+    if !perm::is_readable(config.broker_permission) {
+        return Err(no_permission(format!(
+            "the broker[{}] pop message is forbidden",
+            broker.node.settings.advertised
+        )));
+    }
+    let known = topic_of(broker, topic)?;
+    if !perm::is_readable(known.config.perm) {
+        return Err(no_permission(format!(
+            "the topic[{topic}] peeking message is forbidden"
+        )));
+    }
+    if queue_id >= known.config.read_queue_nums {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "queueId[{queue_id}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{}]",
+                known.config.read_queue_nums
+            ),
+        ));
+    }
+    if store::is_light_queue(topic) {
+        return Err(no_permission(format!(
+            "{topic} is a light queue: consume it with pulls"
+        )));
+    }
+    let settings = broker
+        .metadata
+        .groups
+        .find_or_create(group, config.auto_create_subscription_group)
+        .ok_or_else(|| {
+            RequestError::new(
+                response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+                format!("subscription group [{group}] does not exist"),
+            )
+        })?;
+    if !settings.consume_enable {
+        return Err(no_permission(format!(
+            "subscription group no permission, {group}"
+        )));
+    }
+    let forbidden = subscription::READ_FORBIDDEN_BIT;
+    if broker.metadata.groups.is_forbidden(group, topic, forbidden) {
+        return Err(no_permission(format!(
+            "the consumer group[{group}] is forbidden for topic[{topic}]"
+        )));
+    }
+    if PopTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "the names {group} and {topic} are too long for a retry topic, which has both in its name and may have {MAX_RETRY_TOPIC_BYTES} characters: consume with pulls, or use shorter names"
+            ),
+        ));
+    }
+    Ok(ValidatedPopRequest {
+        group: group.into(),
+        topic: known,
+        queue_id: (queue_id >= 0).then_some(queue_id),
+        max_count: MAX_BATCH,
+        invisible_ms: 0,
+        filter: SubscriptionFilter::All,
+        from_last: false,
+        attempt,
+        connection: 0,
+    })
+}
+
+pub(crate) fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
+    if broker.node.is_master() {
+        return Ok(());
+    }
+    let (code, remark) = broker.not_master();
+    Err(RequestError::new(code, remark))
+}
+
+pub(crate) fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
+    broker.metadata.topics.get(topic).ok_or_else(|| {
+        RequestError::new(
+            response_code::TOPIC_NOT_EXIST,
+            format!("topic[{topic}] not exist, apply first please!"),
+        )
+    })
+}
+
+pub(crate) fn revive_queue_id(job: &ValidatedPopRequest) -> i32 {
+    match job.attempt {
+        Some(_) => ORDERED,
+        None => 0,
+    }
+}
+
+/// The handle of a popped message.
+pub(crate) fn handle(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    part: &PoppedQueueBatch,
+    offset: i64,
+) -> ReceiptHandle {
+    ReceiptHandle {
+        batch: part.batch,
+        invisible_ms: job.invisible_ms,
+        revive_queue_id: revive_queue_id(job),
+        queue: part.queue,
+        broker_name: broker.node.name().into(),
+        offset,
+    }
+}

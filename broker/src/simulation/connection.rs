@@ -1,0 +1,126 @@
+//! A remoting connection without a socket and a task: the caller serves its own request.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use protocol::frame::split_frame;
+use protocol::{RemotingCommand, RemotingHeaderCache};
+use remoting::server::{RemotingRequestView, RemotingService};
+use remoting::{Connection, InvokeError};
+
+use crate::processor::{ConnectionState, RequestDispatcher};
+
+/// Real time after which a response counts as never coming.
+const DEADLOCK_TIMEOUT: Duration = Duration::from_mins(10);
+
+pub(super) type ResponseFuture =
+    Pin<Box<dyn Future<Output = Result<RemotingCommand, InvokeError>> + Send>>;
+
+/// A connection to a broker.
+#[derive(Clone)]
+pub(super) struct SimulatedConnection(Arc<Mutex<ConnectionEnds>>);
+
+struct ConnectionEnds {
+    dispatcher: RequestDispatcher,
+    connection: Arc<Connection>,
+    local: ConnectionState,
+    headers: RemotingHeaderCache,
+    next_opaque: i32,
+    responses: HashMap<i32, RemotingCommand>,
+    /// Requests of the broker.
+    inbox: Vec<RemotingCommand>,
+}
+
+impl SimulatedConnection {
+    pub(super) fn open(dispatcher: RequestDispatcher) -> Self {
+        let local = dispatcher.context.state.node.listen_address();
+        let connection = Connection::detached(([127, 0, 0, 1], 50_000).into(), local);
+        dispatcher.opened(&connection);
+        Self(Arc::new(Mutex::new(ConnectionEnds {
+            dispatcher,
+            connection,
+            local: ConnectionState::default(),
+            headers: RemotingHeaderCache::default(),
+            next_opaque: 0,
+            responses: HashMap::new(),
+            inbox: Vec::new(),
+        })))
+    }
+
+    /// The request is served when the result is first polled.
+    pub(super) fn request(&self, request: RemotingCommand) -> ResponseFuture {
+        let ends = Arc::clone(&self.0);
+        Box::pin(async move {
+            let opaque = ends.lock().serve(request);
+            let response = std::future::poll_fn(|cx| {
+                let mut ends = ends.lock();
+                ends.connection.wake_when_sent(cx.waker());
+                ends.receive();
+                ends.responses
+                    .remove(&opaque)
+                    .map_or(Poll::Pending, Poll::Ready)
+            });
+            let response = tokio::time::timeout(DEADLOCK_TIMEOUT, response).await;
+            response.map_err(|_| InvokeError::Timeout("the broker".to_owned(), DEADLOCK_TIMEOUT))
+        })
+    }
+
+    /// Takes the requests that the broker has sent.
+    pub(super) fn take_requests(&self) -> Vec<RemotingCommand> {
+        let mut ends = self.0.lock();
+        ends.receive();
+        std::mem::take(&mut ends.inbox)
+    }
+}
+
+impl ConnectionEnds {
+    /// Returns the opaque of the request.
+    fn serve(&mut self, mut request: RemotingCommand) -> i32 {
+        self.next_opaque += 1;
+        request.opaque = self.next_opaque;
+        let (frame, mut strict) = (request.to_frame(), Vec::new());
+        let (serialize_type, header, body) = split_frame(&frame[4..]).unwrap();
+        let view = RemotingRequestView {
+            header: self
+                .headers
+                .parse(serialize_type, header, &mut strict)
+                .unwrap(),
+            body,
+            serialize_type,
+            frame_len: frame.len(),
+            received: Instant::now(),
+        };
+        let (connection, local, mut out) = (&self.connection, &mut self.local, BytesMut::new());
+        self.dispatcher.request(connection, local, view, &mut out);
+        self.dispatcher.batch_end(connection, local, &mut out);
+        connection.send_encoded(&out);
+        request.opaque
+    }
+
+    fn receive(&mut self) {
+        let sent = self.connection.take_sent();
+        let mut frames = &sent[..];
+        while let Some((length, rest)) = frames.split_first_chunk() {
+            let (frame, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
+            frames = rest;
+            match RemotingCommand::decode(frame).unwrap() {
+                response if response.is_response() => {
+                    self.responses.insert(response.opaque, response);
+                }
+                request => self.inbox.push(request),
+            }
+        }
+    }
+}
+
+impl Drop for ConnectionEnds {
+    fn drop(&mut self) {
+        self.connection.close();
+        self.dispatcher.closed(&self.connection, &mut self.local);
+    }
+}
