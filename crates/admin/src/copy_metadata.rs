@@ -1,6 +1,6 @@
 //! Copies topics and consumer groups from one broker to another.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use protocol::body::{
     CreateTopicListRequestBody, DataVersion, SubscriptionGroupList, TopicConfig,
@@ -85,15 +85,20 @@ fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
 }
 
 /// The settings of a topic on its new broker. A topic that is there already keeps its settings and
-/// gets more queues.
+/// gets more queues. The attributes are changes, as the request has them.
 fn merged(source: &TopicConfig, there: Option<&TopicConfig>) -> TopicConfig {
     let Some(there) = there else {
-        return source.clone();
+        let added = |(key, value): (&String, &String)| (format!("+{key}"), value.clone());
+        return TopicConfig {
+            attributes: source.attributes.iter().map(added).collect(),
+            ..source.clone()
+        };
     };
     TopicConfig {
         perm: there.perm | source.perm,
         read_queue_nums: there.read_queue_nums.max(source.read_queue_nums),
         write_queue_nums: there.write_queue_nums.max(source.write_queue_nums),
+        attributes: BTreeMap::new(),
         ..there.clone()
     }
 }

@@ -54,5 +54,5 @@ pub use self::runtime_info::{BrokerRuntimeInfo, DailyMessageCounts};
 pub use self::search::{
     MessageSearch, MessageSearchCriteria, MessageSearchResults, SearchEnd, SearchLimits,
 };
-pub use self::topic::{OrderConfUpdate, TopicChangeReport};
+pub use self::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes};
 pub use self::users::SignInOutcome;

@@ -1,5 +1,7 @@
 //! Topics, on one broker and in a whole cluster.
 
+use std::collections::BTreeMap;
+
 use futures::future::join_all;
 use protocol::body::*;
 use protocol::constants::ORDER_TOPIC_CONFIG;
@@ -124,12 +126,7 @@ impl AdminClient {
 
     /// Creates or changes a topic on one broker. See also [`AdminClient::apply_topic`].
     pub async fn create_topic(&self, broker: &str, topic: &TopicConfig) -> Result<()> {
-        let attributes: Vec<String> = topic
-            .attributes
-            .iter()
-            .map(|(key, value)| format!("+{key}={value}"))
-            .collect();
-        let attributes = (!attributes.is_empty()).then(|| attributes.join(","));
+        let attributes = attribute_changes(&BTreeMap::new(), &topic.attributes);
         self.change_topic(broker, topic, attributes.as_deref())
             .await
     }
@@ -254,5 +251,49 @@ impl AdminClient {
             request(request_code::QUERY_TOPIC_CONSUME_BY_WHO, &header),
         )
         .await
+    }
+}
+
+/// The change in the form of the protocol: `+key=value,-key`. Brokers refuse to set an attribute
+/// that cannot be changed again, even to the same value, so only differences are in it.
+pub fn attribute_changes(
+    before: &BTreeMap<String, String>,
+    after: &BTreeMap<String, String>,
+) -> Option<String> {
+    let set = after
+        .iter()
+        .filter(|(key, value)| before.get(*key) != Some(*value))
+        .map(|(key, value)| format!("+{key}={value}"));
+    let removed = before
+        .keys()
+        .filter(|key| !after.contains_key(*key))
+        .map(|key| format!("-{key}"));
+    let changes: Vec<String> = set.chain(removed).collect();
+    (!changes.is_empty()).then(|| changes.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_changed_attributes_are_sent() {
+        let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+            pairs
+                .iter()
+                .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+                .collect()
+        };
+        let before = map(&[
+            ("message.type", "FIFO"),
+            ("queue.type", "SimpleCQ"),
+            ("x", "1"),
+        ]);
+        let after = map(&[("message.type", "NORMAL"), ("queue.type", "SimpleCQ")]);
+        assert_eq!(
+            attribute_changes(&before, &after).as_deref(),
+            Some("+message.type=NORMAL,-x")
+        );
+        assert_eq!(attribute_changes(&before, &before), None);
     }
 }

@@ -5,7 +5,7 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
-use admin::{AdminClient, AdminError};
+use admin::{AdminClient, AdminError, attribute_changes};
 use async_trait::async_trait;
 use futures::future::join_all;
 use operator_core::topics::{
@@ -358,49 +358,5 @@ impl MetadataAdmin for RemotingMetadataAdmin {
                 .await?;
         }
         Ok(())
-    }
-}
-
-/// The change in the form of the protocol: `+key=value,-key`. Brokers refuse to set an attribute
-/// that cannot be changed again, even to the same value, so only differences are in it.
-fn attribute_changes(
-    before: &BTreeMap<String, String>,
-    after: &BTreeMap<String, String>,
-) -> Option<String> {
-    let set = after
-        .iter()
-        .filter(|(key, value)| before.get(*key) != Some(*value))
-        .map(|(key, value)| format!("+{key}={value}"));
-    let removed = before
-        .keys()
-        .filter(|key| !after.contains_key(*key))
-        .map(|key| format!("-{key}"));
-    let changes: Vec<String> = set.chain(removed).collect();
-    (!changes.is_empty()).then(|| changes.join(","))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_changed_attributes_are_sent() {
-        let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            pairs
-                .iter()
-                .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
-                .collect()
-        };
-        let before = map(&[
-            ("message.type", "FIFO"),
-            ("queue.type", "SimpleCQ"),
-            ("x", "1"),
-        ]);
-        let after = map(&[("message.type", "NORMAL"), ("queue.type", "SimpleCQ")]);
-        assert_eq!(
-            attribute_changes(&before, &after).as_deref(),
-            Some("+message.type=NORMAL,-x")
-        );
-        assert_eq!(attribute_changes(&before, &before), None);
     }
 }
