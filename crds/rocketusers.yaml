@@ -137,6 +137,42 @@ spec:
                   type: string
                 maxItems: 256
                 type: array
+              quota:
+                description: |-
+                  Limits on each broker, for all topics together. `{}` removes all limits;
+                  without this field, brokers keep those that they have.
+                properties:
+                  bytesInPerSecond:
+                    description: Bytes a second that producers may send.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  bytesOutPerSecond:
+                    description: Bytes a second that consumers may get.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  connections:
+                    description: Connections that may send or consume.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  messagesInPerSecond:
+                    description: Messages a second that producers may send.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  messagesOutPerSecond:
+                    description: Messages a second that consumers may get.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  waitingPolls:
+                    description: Pulls and pops that may wait. A push consumer has one for each queue.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                type: object
               secretName:
                 description: |-
                   The Secret with username and password. If it exists, its password is used. Default:

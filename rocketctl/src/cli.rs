@@ -72,6 +72,9 @@ enum Command {
     /// Create, list and delete users, and import them from another broker
     #[command(subcommand)]
     User(admin::user::UserCommand),
+    /// Limit the messages, bytes, connections and polls of users and topics
+    #[command(subcommand)]
+    Quota(admin::quota::QuotaCommand),
     /// Back up a broker group, and restore it to a point in time
     #[command(subcommand)]
     Backup(BackupCommand),
@@ -250,6 +253,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             output::print(&String::from_utf8(script)?);
             Ok(())
         }
+        Command::Quota(command) => block_on(admin::quota::run(global, command)),
         Command::User(command) => block_on(admin::user::run(global, command)),
         Command::Backup(command) => block_on(crate::backup::run(&command)),
         Command::Console(args) => console::run(&global.name_servers()?, &args),

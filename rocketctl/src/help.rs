@@ -8,7 +8,7 @@ const GROUPS: [(&str, &str); 5] = [
     ("Messages", "send consume message dead-letter"),
     (
         "Administration",
-        "topic consumer cluster broker user backup console",
+        "topic consumer cluster broker user quota backup console",
     ),
     (
         "Programs of Apache RocketMQ",
@@ -42,6 +42,8 @@ pub(crate) const EXAMPLES: &[&str] = &[
     "broker config -k flush",
     "broker config fileReservedTime=72",
     "user create billing --password-file secret --consume orders:billing",
+    "quota set user billing --messages-in 1000 --connections 20",
+    "quota list",
     "backup create --store ~/store --to s3://backups/broker-a",
     "backup restore --from s3://backups/broker-a --to ~/restored",
     "console -n namesrv:9876 --allow-changes",

@@ -204,6 +204,28 @@ tests:
         description: Some 100 requests or connections were refused in ten minutes.
         runbook: docs/monitoring.md#rocketmqrequestsrefused
 
+- name: quotas that are reached all the time, rarely and once
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_quota_delay_seconds_total{cluster="demo", scope="user", name="billing", quota="bytesInPerSecond"}', values: '0+30x25'}
+  - {series: 'rocketmq_quota_delay_seconds_total{cluster="demo", scope="user", name="shop", quota="bytesInPerSecond"}', values: '0+1x25'}
+  - {series: 'rocketmq_quota_refused_requests_total{cluster="demo", scope="topic", name="orders", quota="connections"}', values: '0+2x25'}
+  - {series: 'rocketmq_quota_refused_requests_total{cluster="demo", scope="topic", name="mails", quota="connections"}', values: '0 9x24'}
+  alert_rule_test:
+  - eval_time: 20m
+    alertname: RocketMQQuotaReached
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: demo, scope: user, name: billing, quota: bytesInPerSecond}
+      exp_annotations:
+        summary: The user billing in demo is at its quota of bytesInPerSecond
+        description: Its clients have been slowed down or refused for 15 minutes.
+        runbook: docs/monitoring.md#rocketmqquotareached
+    - exp_labels: {severity: warning, cluster: demo, scope: topic, name: orders, quota: connections}
+      exp_annotations:
+        summary: The topic orders in demo is at its quota of connections
+        description: Its clients have been slowed down or refused for 15 minutes.
+        runbook: docs/monitoring.md#rocketmqquotareached
+
 - name: metrics that are left out
   interval: 1m
   input_series:

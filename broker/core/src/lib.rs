@@ -14,6 +14,7 @@ pub mod longpolling;
 pub mod metadata;
 pub mod node;
 pub mod pop;
+pub mod quota;
 pub mod replication;
 pub mod retry_topics;
 pub mod state;

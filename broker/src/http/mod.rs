@@ -3,6 +3,7 @@
 
 mod lag;
 mod metrics;
+mod quotas;
 mod upstream_metrics;
 
 use std::sync::{Arc, OnceLock, Weak};

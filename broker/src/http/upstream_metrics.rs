@@ -19,6 +19,7 @@ use protocol::version_name;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::lag::{self, ConsumerLag};
+use super::quotas;
 
 pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     let mut limit = MetricCardinalityLimit::new(broker);
@@ -26,6 +27,7 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     traffic(page, broker, &mut limit);
     connections(page, broker, &mut limit);
     storage(page, broker);
+    quotas::add(page, &limit.cut("quotas", quotas::series(broker)));
     // Each slave has the same groups, so sums over all brokers would count them twice.
     if broker.node.is_master() || broker.acting.is_acting() {
         consumers(page, broker, &mut limit);

@@ -9,11 +9,13 @@ use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, TopicConfig, TopicFilterType, TopicList, TopicOffset,
     TopicStatsTable,
 };
+use protocol::quota::Quota;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
+use super::users::check_quota_change;
 use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
 
@@ -42,6 +44,7 @@ pub(crate) fn update_and_create_topic(
             .map_err(RequestError::system_error)?,
     };
     validate_config(&config).map_err(invalid)?;
+    check_quota(broker, request, name, Some(&config))?;
     tracing::info!(topic = name, ?config, "create or change a topic");
     broker.metadata.topics.update([config])?;
     ok()
@@ -63,9 +66,24 @@ pub(crate) fn update_and_create_topic_list(
         config.attributes = attributes::alter(known, &attributes::changes(&config.attributes))
             .map_err(RequestError::system_error)?;
         validate_config(config).map_err(invalid)?;
+        check_quota(broker, request, &config.topic_name, Some(config))?;
     }
     broker.metadata.topics.update(list.topic_config_list)?;
     ok()
+}
+
+/// Refuses a change or deletion of the topic that changes its quota, unless the sender may do that.
+fn check_quota(
+    broker: &BrokerState,
+    request: &RemotingCommand,
+    name: &str,
+    after: Option<&TopicConfig>,
+) -> Result<(), RequestError> {
+    let before = broker.metadata.topics.get(name);
+    let quotas = [before.as_ref().map(|topic| &topic.config), after]
+        .map(|topic| topic.map_or_else(Quota::default, |t| Quota::of_attributes(&t.attributes)));
+    check_quota_change(broker, request, quotas)
+        .map_err(|why| RequestError::new(response_code::NO_PERMISSION, why))
 }
 
 fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError> {
@@ -101,6 +119,7 @@ pub(crate) fn delete_topic(
         return Err(invalid("The specified topic is blank."));
     }
     check_topic_name(broker, name)?;
+    check_quota(broker, request, name, None)?;
     leases::wait_loaded(broker)?;
     let groups = broker.metadata.offsets.groups_of_topic(name);
     let retry_topics = groups
@@ -238,6 +257,9 @@ pub(crate) fn get_topic_stats_info(
 /// by commas.
 mod attributes {
     use std::collections::BTreeMap;
+    use std::num::NonZeroU64;
+
+    use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
     type AttributeMap = BTreeMap<String, String>;
 
@@ -289,6 +311,16 @@ mod attributes {
             },
         },
     ];
+
+    /// Our own attributes, one for each [`QuotaKind`].
+    const QUOTA_ATTRIBUTE: TopicAttributeSpec = TopicAttributeSpec {
+        name: ATTRIBUTE_PREFIX,
+        is_changeable: true,
+        check: |value| match value.parse::<NonZeroU64>() {
+            Ok(_) => Ok(()),
+            Err(_) => Err(format!("a quota is a positive number, not \"{value}\"")),
+        },
+    };
 
     fn one_of(value: &str, allowed: &[&str]) -> Result<(), String> {
         if allowed.contains(&value) {
@@ -360,6 +392,7 @@ mod attributes {
         TOPIC_ATTRIBUTES
             .iter()
             .find(|attribute| attribute.name == key)
+            .or_else(|| QuotaKind::of_attribute(key).map(|_| &QUOTA_ATTRIBUTE))
             .ok_or_else(|| format!("unsupported key: {key}"))
     }
 
@@ -385,6 +418,8 @@ mod attributes {
             for wrong in [
                 "-message.type",
                 "+nonsense=1",
+                "+quota.nonsense=1",
+                "+quota.connections=0",
                 "message.type=FIFO",
                 "+message.type",
             ] {

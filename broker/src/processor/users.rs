@@ -10,6 +10,7 @@ use broker_core::access::users::{User, UserType, name_of};
 use broker_core::metadata::users::UserChangeError;
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{AclInfo, UserInfo};
+use protocol::quota::Quota;
 use protocol::{RemotingCommand, RemotingHeaderView, frame, request_code, response_code};
 use remoting::signature::{ACCESS_KEY, SignedRequest};
 use remoting::{ClientConfig, RemotingClient};
@@ -126,6 +127,25 @@ fn check_rank<'a>(
     }
 }
 
+/// Where users are checked, only super users may set, change or remove a quota: permissions on a
+/// topic or on users are not enough. With `plain_acl.yml`, only administrators get this far.
+pub(super) fn check_quota_change(
+    broker: &BrokerState,
+    request: &RemotingCommand,
+    [before, after]: [Quota; 2],
+) -> Result<(), String> {
+    let has_users = broker.node.settings.raw.authentication_enabled && broker.node.acl.is_none();
+    if before == after || !has_users || is_by_super_user(broker, request) {
+        return Ok(());
+    }
+    let denied = AccessDenied::Forbidden {
+        user: request.text_or_blank(ACCESS_KEY).to_owned(),
+        missing: "only super users may change a quota, or delete what has one".to_owned(),
+    };
+    broker.metadata.users.refusals.count(&denied);
+    Err(denied.to_string())
+}
+
 /// AUTH_CREATE_USER (3001).
 pub(super) fn create_user(
     broker: &BrokerState,
@@ -140,6 +160,7 @@ pub(super) fn create_user(
     let name = new.username.clone();
     broker.metadata.users.change(&name, |old| {
         check_rank(broker, from, request, old.into_iter().chain([&new]))?;
+        check_quota_change(broker, request, [Quota::default(), new.quota])?;
         match old {
             // It may be the same request again, see `change`.
             Some(old) if old.info(true) == new.info(true) => Ok(Some(old.clone())),
@@ -160,6 +181,7 @@ pub(super) fn update_user(
     edit(broker, request.text("username")?, |user| {
         let new = user.updated(&info)?;
         check_rank(broker, from, request, [user, &new])?;
+        check_quota_change(broker, request, [user.quota, new.quota])?;
         Ok(new)
     })
 }
@@ -173,6 +195,8 @@ pub(super) fn delete_user(
     let name = request.text("username")?;
     broker.metadata.users.change(name, |old| {
         check_rank(broker, from, request, old)?;
+        let quota = old.map(|old| old.quota).unwrap_or_default();
+        check_quota_change(broker, request, [quota, Quota::default()])?;
         Ok(None)
     })?;
     ok()

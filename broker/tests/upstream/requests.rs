@@ -44,6 +44,7 @@ pub(crate) fn users() -> Vec<(UserInfo, AclInfo)> {
                 password: Some(PASSWORD.to_owned()),
                 user_type: Some("Normal".to_owned()),
                 user_status: Some("enable".to_owned()),
+                quota: None,
             };
             let entries = resources.iter().map(|resource| PolicyEntryInfo {
                 actions: vec![action.to_owned()],

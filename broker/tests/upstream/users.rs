@@ -60,6 +60,7 @@ fn disabled() -> (UserInfo, AclInfo) {
         password: Some(PASSWORD.to_owned()),
         user_type: Some("Normal".to_owned()),
         user_status: Some("disable".to_owned()),
+        quota: None,
     };
     let policy = |kind: &str, resource: &str, decision: &str, source: &[&str]| PolicyInfo {
         entries: vec![PolicyEntryInfo {

@@ -78,6 +78,42 @@ spec:
                 maximum: 65536.0
                 minimum: 1.0
                 type: integer
+              quota:
+                description: |-
+                  Limits on each broker, for all clients of the topic together. `{}` removes all limits;
+                  without this field, brokers keep those that they have.
+                properties:
+                  bytesInPerSecond:
+                    description: Bytes a second that producers may send.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  bytesOutPerSecond:
+                    description: Bytes a second that consumers may get.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  connections:
+                    description: Connections that may send or consume.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  messagesInPerSecond:
+                    description: Messages a second that producers may send.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  messagesOutPerSecond:
+                    description: Messages a second that consumers may get.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                  waitingPolls:
+                    description: Pulls and pops that may wait. A push consumer has one for each queue.
+                    format: int64
+                    minimum: 1.0
+                    type: integer
+                type: object
               topic:
                 description: "The name of the topic. Default: metadata.name. Cannot be changed."
                 maxLength: 127

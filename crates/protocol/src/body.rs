@@ -69,6 +69,9 @@ pub struct UserInfo {
     /// Also the key of the signatures, so it is in clear text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// Our own field. In an update it replaces all limits, so an empty one removes them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quota: Option<crate::quota::Quota>,
     /// `enable` or `disable`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_status: Option<String>,

@@ -25,6 +25,7 @@ pub mod json;
 pub mod language;
 pub mod message;
 pub mod pull;
+pub mod quota;
 pub mod request_code;
 pub mod response_code;
 mod text;

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use protocol::body::{PERM_READ, PERM_WRITE, PolicyEntryInfo};
+use protocol::quota::Quota;
 
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
@@ -122,6 +123,7 @@ impl MetadataCustomResource for RocketTopic {
             perm: permission,
             message_type,
             cleanup_policy: cleanup,
+            quota: spec.quota.as_ref().map(Quota::from),
         });
         declaration(
             &self.metadata,
@@ -194,6 +196,7 @@ impl MetadataCustomResource for RocketUser {
             password: None,
             super_user: spec.super_user,
             permissions: Some(permissions(spec)),
+            quota: spec.quota.as_ref().map(Quota::from),
         });
         let object = self.metadata.name.as_deref().unwrap_or_default();
         let secret = spec.secret_name.clone();
@@ -273,6 +276,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
             password: Some(password.to_owned()),
             super_user: true,
             permissions: None,
+            quota: None,
         }),
         when_deleted: VolumeRetentionPolicy::Retain,
         secret: None,

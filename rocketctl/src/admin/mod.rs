@@ -5,5 +5,6 @@ pub(crate) mod cluster;
 pub(crate) mod consumer;
 pub(crate) mod dead_letter;
 pub(crate) mod message;
+pub(crate) mod quota;
 pub(crate) mod topic;
 pub(crate) mod user;

@@ -85,7 +85,7 @@ pub(crate) struct UserImportArgs {
 }
 
 /// The masters that get a change, or that are asked.
-async fn masters(
+pub(super) async fn masters(
     global: &GlobalArgs,
     target: &TargetBrokerArgs,
 ) -> Result<(AdminClient, Vec<String>)> {
@@ -207,7 +207,7 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
         username: args.user.clone(),
         password: Some(password(&args)?),
         user_type: Some(if args.is_super { "Super" } else { "Normal" }.to_owned()),
-        user_status: None,
+        ..UserInfo::default()
     };
     let acl = AclInfo {
         subject: Some(format!("User:{}", args.user)),

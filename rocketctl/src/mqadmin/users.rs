@@ -207,7 +207,7 @@ fn info(call: &MqadminCommandContext) -> UserInfo {
         username: call.require("username").to_owned(),
         password: text("password"),
         user_type: text("userType"),
-        user_status: None,
+        ..UserInfo::default()
     }
 }
 

@@ -193,3 +193,26 @@ fn completion_knows_commands_and_options() {
         assert!(script.contains("dead-letter") && script.contains("message-group"));
     }
 }
+
+#[test]
+fn quotas_are_set_changed_and_deleted_on_all_masters() {
+    let c = TwoMasters::start();
+    c.ok("mqadmin createUser -c demo -u billing -p secret");
+    let on_both = |expected: Value| {
+        let rows = c.json("quota list");
+        let quotas = rows.as_array().unwrap().iter().map(|row| &row["quota"]);
+        assert_eq!(quotas.collect::<Vec<_>>(), [&expected; 2]);
+    };
+    for owner in ["topic orders", "user billing"] {
+        c.ok(&format!("quota set {owner} --bytes-in 9 --connections 2"));
+        c.ok(&format!("quota set {owner} --messages-out 5 --bytes-in 0"));
+        c.ok("topic create orders -q 4");
+        on_both(json!({"messagesOutPerSecond": 5, "connections": 2}));
+        c.ok(&format!("quota delete {owner}"));
+        assert_eq!(c.json("quota list"), json!([]));
+    }
+    let unknown =
+        c.0.fails(1, &words("quota set user nobody --connections 1"));
+    assert!(unknown.contains("there is no user nobody"), "{unknown}");
+    c.0.fails(2, &words("quota set topic orders"));
+}

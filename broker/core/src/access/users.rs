@@ -8,14 +8,17 @@
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::quota::Quota;
 use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 
 use super::plain::PlainAccessConfig;
 use super::{AccessDenied, AclActionSet, AclCheckRequest, AclResource, AclResourceType};
+use crate::quota::{QuotaLimiter, QuotaScope};
 
 /// Longest name and longest password.
 const MAX_TEXT_BYTES: usize = 255;
@@ -78,6 +81,9 @@ pub struct User {
     /// The permissions. All texts were checked, and have upstream's letter case.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<PolicyInfo>,
+    /// The limits on each broker.
+    #[serde(default, skip_serializing_if = "Quota::is_empty")]
+    pub quota: Quota,
 }
 
 impl std::fmt::Debug for User {
@@ -113,6 +119,7 @@ impl User {
             user_type: UserType::Super,
             user_status: UserStatus::Enable,
             policies: Vec::new(),
+            quota: Quota::default(),
         }
     }
 
@@ -137,6 +144,7 @@ impl User {
         if let Some(password) = given(&info.password) {
             new.password = password;
         }
+        new.quota = info.quota.unwrap_or(new.quota);
         if let Some(text) = given(&info.user_type) {
             let types = [("Super", UserType::Super), ("Normal", UserType::Normal)];
             let found = named(&text, &types);
@@ -231,6 +239,7 @@ impl User {
         };
         UserInfo {
             password: with_password.then(|| self.password.clone()),
+            quota: Some(self.quota).filter(|quota| !quota.is_empty()),
             user_status: Some(user_status.to_owned()),
             user_type: Some(user_type.to_owned()),
             username: self.username.clone(),
@@ -487,6 +496,8 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, AclPolicyRule), Str
 pub struct CompiledAclUser {
     /// The row of the table.
     pub user: User,
+    /// Enforces the quota of the row, if it has one.
+    pub quota: Option<Arc<QuotaLimiter>>,
     secret: SigningKey,
     /// The rules in the order in which they decide.
     custom: Vec<AclPolicyRule>,
@@ -495,8 +506,9 @@ pub struct CompiledAclUser {
 }
 
 impl CompiledAclUser {
-    /// Prepares a row of the table.
-    pub fn new(user: User) -> Self {
+    /// Prepares a row of the table. It takes over what the previous one has used of its quota.
+    pub fn new(user: User, before: Option<&Self>) -> Self {
+        let used = before.and_then(|before| before.quota.as_ref());
         let rules = |kind: &str| {
             let policies = user.policies.iter();
             let entries = policies
@@ -519,6 +531,7 @@ impl CompiledAclUser {
         });
         Self {
             secret: SigningKey::new(&user.password),
+            quota: QuotaLimiter::new(QuotaScope::User, user.quota, used),
             custom,
             default,
             user,
@@ -621,7 +634,7 @@ mod tests {
                 policy_type: Some(kind.to_owned()),
             }])?;
         }
-        Ok(CompiledAclUser::new(user))
+        Ok(CompiledAclUser::new(user, None))
     }
 
     fn may(
@@ -775,7 +788,7 @@ mod tests {
             group_perms: Some(vec!["%RETRY%g=SUB".to_owned()]),
             ..PlainAccessConfig::default()
         };
-        let account = CompiledAclUser::new(User::migrated(&config).unwrap());
+        let account = CompiledAclUser::new(User::migrated(&config).unwrap(), None);
         for (kind, name, actions, expected) in [
             (AclResourceType::Topic, "a", AclActionSet::SUB, false),
             (AclResourceType::Topic, "b", AclActionSet::PUB, true),
@@ -790,6 +803,6 @@ mod tests {
             admin: Some(true),
             ..config
         };
-        assert!(CompiledAclUser::new(User::migrated(&admin).unwrap()).is_super());
+        assert!(CompiledAclUser::new(User::migrated(&admin).unwrap(), None).is_super());
     }
 }

@@ -25,6 +25,7 @@ use crate::metadata::committer::{
     MetadataChangeBatch, MetadataCommitError, MetadataCommitter, json_size,
 };
 use crate::node::settings::AuthSettings;
+use crate::quota::QuotaLimiter;
 
 /// The content of the file, and of the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -58,10 +59,24 @@ impl CompiledAclUserTable {
         table
     }
 
+    /// A table that replaces this one. Its users keep what they have used of their quotas.
+    fn replaced(&self, data_version: DataVersion, users: Vec<User>) -> Self {
+        Self {
+            generation: 0,
+            data_version,
+            accounts: users.into_iter().map(|user| self.compile(user)).collect(),
+        }
+    }
+
     fn put(&mut self, user: User) {
-        let name = user.username.as_str().into();
-        self.accounts
-            .insert(name, Arc::new(CompiledAclUser::new(user)));
+        let (name, account) = self.compile(user);
+        self.accounts.insert(name, account);
+    }
+
+    fn compile(&self, user: User) -> (Arc<str>, Arc<CompiledAclUser>) {
+        let name: Arc<str> = user.username.as_str().into();
+        let before = self.accounts.get(&name).map(Arc::as_ref);
+        (name, Arc::new(CompiledAclUser::new(user, before)))
     }
 
     fn users(&self) -> Vec<User> {
@@ -202,6 +217,15 @@ impl UserManager {
             .cloned()
     }
 
+    /// The users that have a quota, in any order.
+    pub fn quotas(&self) -> Vec<(String, Arc<QuotaLimiter>)> {
+        let table = self.table.load();
+        let accounts = table.accounts.values();
+        accounts
+            .filter_map(|account| Some((account.user.username.clone(), account.quota.clone()?)))
+            .collect()
+    }
+
     /// All users, by name, with those of the configuration.
     pub fn all(&self) -> Vec<User> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
@@ -292,7 +316,7 @@ impl UserManager {
     pub fn restore(&self, shown: impl FnOnce() -> Vec<User>) {
         let _one = self.changing.lock();
         let version = self.data_version();
-        self.changed(CompiledAclUserTable::of(version, shown()));
+        self.changed(self.table.load().replaced(version, shown()));
     }
 
     /// All users of the table, by name. They include every change that was proposed.
@@ -344,7 +368,11 @@ impl UserManager {
     pub fn sync_from_master(&self, master: UserTable) {
         let _one = self.changing.lock();
         if self.data_version() != master.data_version {
-            self.show(CompiledAclUserTable::of(master.data_version, master.users));
+            self.show(
+                self.table
+                    .load()
+                    .replaced(master.data_version, master.users),
+            );
             self.save();
         }
     }
@@ -355,7 +383,7 @@ impl UserManager {
         let _one = self.changing.lock();
         let is_newer = other.data_version.counter > self.data_version().counter;
         if is_newer {
-            self.show(CompiledAclUserTable::of(other.data_version, other.users));
+            self.show(self.table.load().replaced(other.data_version, other.users));
             self.save();
         }
         is_newer

@@ -94,6 +94,16 @@ groups:
       summary: "{{ $labels.cluster }}/{{ $labels.node_id }} delivers delayed messages late"
       description: "The first one should have been delivered {{ $value | humanizeDuration }} ago. Retries wait as well."
       runbook: docs/monitoring.md#rocketmqdelayedmessageslate
+  - alert: RocketMQQuotaReached
+    expr: |
+      sum by (namespace, cluster, scope, name, quota) (rate(rocketmq_quota_refused_requests_total[5m])) > 0
+      or sum by (namespace, cluster, scope, name, quota) (rate(rocketmq_quota_delay_seconds_total[5m])) > 0.1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "The {{ $labels.scope }} {{ $labels.name }} in {{ $labels.cluster }} is at its quota of {{ $labels.quota }}"
+      description: "Its clients have been slowed down or refused for 15 minutes."
+      runbook: docs/monitoring.md#rocketmqquotareached
   - alert: RocketMQBackupsFail
     expr: time() - rocketmq_backup_last_success_timestamp_seconds > 2 * rocketmq_backup_interval_seconds + 600
     for: 1m

@@ -5,6 +5,7 @@ mod backup;
 mod console;
 mod metadata_status;
 mod pod;
+mod quota;
 mod reference;
 mod rocket_backup;
 mod rocket_cluster;
@@ -27,6 +28,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use kube::CustomResourceExt;
 pub use metadata_status::MetadataResourceStatus;
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
+pub use quota::QuotaSpec;
 pub use rocket_backup::{
     BackupPhase, BrokerGroupBackupStatus, RocketBackup, RocketBackupSpec, RocketBackupStatus,
 };

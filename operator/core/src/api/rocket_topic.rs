@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::metadata_status::MetadataResourceStatus;
+use super::quota::QuotaSpec;
 use super::rocket_cluster::VolumeRetentionPolicy;
 
 /// A topic of a RocketCluster.
@@ -66,6 +67,10 @@ pub struct RocketTopicSpec {
     /// What happens to old messages. Default: Delete. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cleanup_policy: Option<CleanupPolicy>,
+    /// Limits on each broker, for all clients of the topic together. `{}` removes all limits;
+    /// without this field, brokers keep those that they have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<QuotaSpec>,
     /// Whether the topic and its messages are kept when this object is deleted.
     #[serde(default)]
     pub when_deleted: VolumeRetentionPolicy,

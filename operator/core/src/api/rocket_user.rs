@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::metadata_status::MetadataResourceStatus;
+use super::quota::QuotaSpec;
 
 /// A user of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -80,6 +81,10 @@ pub struct RocketUserSpec {
     /// Whether the user may do everything.
     #[serde(default)]
     pub super_user: bool,
+    /// Limits on each broker, for all topics together. `{}` removes all limits;
+    /// without this field, brokers keep those that they have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<QuotaSpec>,
     /// The Secret with username and password. If it exists, its password is used. Default:
     /// NAME-rocketmq-user.
     #[serde(default, skip_serializing_if = "Option::is_none")]

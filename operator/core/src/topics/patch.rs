@@ -1,6 +1,7 @@
 //! Topics, consumer groups and users as brokers have them, and the fields that an object sets.
 
 use protocol::body::{PolicyEntryInfo, SubscriptionGroupConfig, TopicConfig, UserInfo};
+use protocol::quota::Quota;
 
 use crate::plan::scaling::MESSAGE_TYPE;
 
@@ -105,6 +106,7 @@ pub(super) struct TopicPatch {
     pub(super) perm: Option<i32>,
     pub(super) message_type: Option<&'static str>,
     pub(super) cleanup_policy: Option<&'static str>,
+    pub(super) quota: Option<Quota>,
 }
 
 impl TopicPatch {
@@ -127,6 +129,9 @@ impl TopicPatch {
             if let Some(value) = value {
                 topic.attributes.insert(key.to_owned(), value.to_owned());
             }
+        }
+        if let Some(quota) = self.quota {
+            quota.write_attributes(&mut topic.attributes);
         }
         topic
     }
@@ -159,6 +164,7 @@ pub(super) struct UserPatch {
     pub(super) password: Option<String>,
     pub(super) super_user: bool,
     pub(super) permissions: Option<Vec<PolicyEntryInfo>>,
+    pub(super) quota: Option<Quota>,
 }
 
 impl UserPatch {
@@ -167,6 +173,8 @@ impl UserPatch {
         user.info = UserInfo {
             username: name.to_owned(),
             password: self.password.clone().or(user.info.password),
+            // Brokers do not show an empty one.
+            quota: self.quota.or(user.info.quota).filter(|q| !q.is_empty()),
             user_type: Some(if self.super_user { "Super" } else { "Normal" }.to_owned()),
             user_status: Some("enable".to_owned()),
         };

@@ -461,3 +461,35 @@ fn an_object_stays_applied_while_its_cluster_is_unavailable() {
     object.status = Some(blocked_status(&object, &reason, &now()));
     assert!(object.was_applied());
 }
+
+#[test]
+fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
+    let user = |spec: &Value| {
+        let mut object = json!({"metadata": {"name": "t"}, "spec": spec});
+        object["spec"]["cluster"] = json!("demo");
+        let object: RocketUser = serde_json::from_value(object).unwrap();
+        object.declaration()
+    };
+    let all = json!({
+        "messagesInPerSecond": 1, "bytesInPerSecond": 2, "messagesOutPerSecond": 3,
+        "bytesOutPerSecond": 4, "connections": 5, "waitingPolls": 6,
+    });
+    let one = json!({"connections": 9});
+    let (mut of_topic, mut of_user) = (None, None);
+    for (spec, expected) in [
+        (json!({"quota": all}), &all),
+        (json!({}), &all),
+        (json!({"quota": one}), &one),
+        (json!({"quota": {}}), &json!({})),
+    ] {
+        let patch = topic("t", 0, spec.clone()).patch;
+        let after = of_topic.insert(patch.apply("t", of_topic.as_ref(), None));
+        let quota = Quota::of_attributes(&after.as_topic().unwrap().attributes);
+        assert_eq!(json!(quota), *expected, "{spec}");
+        let after = of_user.insert(user(&spec).patch.apply("t", of_user.as_ref(), None));
+        let quota = after.as_user().unwrap().info.quota;
+        assert_eq!(json!(quota.unwrap_or_default()), *expected, "{spec}");
+    }
+    // As brokers show it, or each reconcile would send it again.
+    assert_eq!(of_user.unwrap().as_user().unwrap().info.quota, None);
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use admin::{AdminClient, Result};
 use operator_core::topics::{BrokerMetadataEntry, BrokerMetadataTable, UserAccount};
-use protocol::body::{AclInfo, PolicyInfo};
+use protocol::body::{AclInfo, PolicyInfo, UserInfo};
 
 const SUBJECT_PREFIX: &str = "User:";
 
@@ -56,7 +56,12 @@ pub(super) async fn write(
     }
     // Upstream's brokers ignore the status of a new user.
     if before.is_none_or(|before| before.info != after.info) {
-        admin.update_user(broker, &after.info).await?;
+        // Without the field, the broker would keep a quota that is to be removed.
+        let info = UserInfo {
+            quota: Some(after.info.quota.unwrap_or_default()),
+            ..after.info.clone()
+        };
+        admin.update_user(broker, &info).await?;
     }
     let subject = format!("{SUBJECT_PREFIX}{}", after.info.username);
     let mut old = before.map_or(&[][..], |before| &before.permissions);

@@ -19,6 +19,7 @@ use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
 use protocol::constants::{
     AUTO_CREATE_TOPIC_KEY_TOPIC, DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX,
 };
+use protocol::quota::Quota;
 use store::{Clock, ConsumeQueue, MessageStore};
 
 pub use self::table::TopicTable;
@@ -28,6 +29,7 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::committer::{MetadataChangeBatch, MetadataCommitError, MetadataCommitter};
 use crate::node::registrar::NamesrvRegistrar;
 use crate::node::stats::{BrokerStatsManager, ConsumerGroupGetStats, TopicStats};
+use crate::quota::{QuotaLimiter, QuotaScope};
 
 /// Longest name of a user's topic (upstream `TopicValidator.TOPIC_MAX_LENGTH`).
 pub const MAX_TOPIC_BYTES: usize = 127;
@@ -116,6 +118,8 @@ pub struct Topic {
     pub may_be_sent_to: bool,
     /// Whether the newest message of each key stays (`cleanup.policy=COMPACTION`).
     pub is_compacted: bool,
+    /// Enforces the quota in the attributes, if there is one.
+    pub quota: Option<Arc<QuotaLimiter>>,
     /// Whether the name servers know the topic. Until then, responses to its sends are delayed for
     /// a moment, so that a client that then asks for the route finds it.
     announced: AtomicBool,
@@ -144,7 +148,10 @@ impl Topic {
             }
             None => OnceLock::new(),
         };
+        let quota = Quota::of_attributes(&config.attributes);
+        let used = before.and_then(|before| before.quota.as_ref());
         Self {
+            quota: QuotaLimiter::new(QuotaScope::Topic, quota, used),
             may_be_sent_to: may_be_sent_to(&config.topic_name),
             is_compacted: is_compacted(&config),
             announced: AtomicBool::new(before.is_some_and(Self::is_registered)),

@@ -1,0 +1,341 @@
+//! Enforces the quotas of users and topics on this broker (docs/quotas.md).
+//!
+//! Each user and topic with a quota has a [`QuotaLimiter`]. This module only decides how long a
+//! request waits, or that it is refused. It neither sleeps nor reads a clock: `now` is always
+//! [`store::Clock::monotonic`].
+
+mod rate;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use protocol::quota::{Quota, QuotaKind};
+
+use self::rate::RateLimit;
+
+/// Limit of waiting polls for a quota that names none. Polls that wait for a quota take memory.
+const MAX_WAITING_POLLS: u64 = 100_000;
+
+const SEND_RATES: [QuotaKind; 2] = [QuotaKind::MessagesIn, QuotaKind::BytesIn];
+const POLL_RATES: [QuotaKind; 2] = [QuotaKind::MessagesOut, QuotaKind::BytesOut];
+
+/// Whom a quota limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaScope {
+    /// A user, on all topics together.
+    User,
+    /// A topic, for all clients together.
+    Topic,
+}
+
+impl QuotaScope {
+    /// The name in metrics and messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::Topic => "topic",
+        }
+    }
+}
+
+/// Why a request is refused. The text is for the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the {} is over its quota of {limit} {}", scope.name(), kind.name())]
+pub struct QuotaExceeded {
+    /// Whose quota it is.
+    pub scope: QuotaScope,
+    /// Which of its limits.
+    pub kind: QuotaKind,
+    /// The value of that limit.
+    pub limit: u64,
+}
+
+/// The counters of one limit. They outlive changes of the quota.
+#[derive(Debug, Default)]
+pub struct QuotaCounters {
+    /// For a rate: messages or bytes so far. Otherwise: the current connections or polls.
+    pub used: AtomicU64,
+    /// Requests that had to wait.
+    pub delayed: AtomicU64,
+    /// The sum of their waits.
+    pub delay_us: AtomicU64,
+    /// Requests that were refused.
+    pub refused: AtomicU64,
+}
+
+type QuotaCounterSet = [QuotaCounters; QuotaKind::ALL.len()];
+
+/// The quota of one user or topic, and how much of it is used.
+pub struct QuotaLimiter {
+    scope: QuotaScope,
+    quota: Quota,
+    /// By [`QuotaKind`], whose first four are the rates.
+    rates: [Option<RateLimit>; 4],
+    counters: Arc<QuotaCounterSet>,
+}
+
+impl std::fmt::Debug for QuotaLimiter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.quota.fmt(f)
+    }
+}
+
+impl QuotaLimiter {
+    /// The limiter of a quota; `None` if it is empty. `before` is kept if its quota is the same.
+    /// Otherwise the rates begin anew, and connections and polls stay counted.
+    pub fn new(scope: QuotaScope, quota: Quota, before: Option<&Arc<Self>>) -> Option<Arc<Self>> {
+        if quota.is_empty() {
+            return None;
+        }
+        let same = before.filter(|before| before.quota == quota).cloned();
+        Some(same.unwrap_or_else(|| {
+            Arc::new(Self {
+                scope,
+                quota,
+                rates: std::array::from_fn(|at| quota.get(QuotaKind::ALL[at]).map(RateLimit::new)),
+                counters: before.map_or_else(Arc::default, |before| Arc::clone(&before.counters)),
+            })
+        }))
+    }
+
+    /// Whom it limits.
+    pub fn scope(&self) -> QuotaScope {
+        self.scope
+    }
+
+    /// The limits.
+    pub fn quota(&self) -> Quota {
+        self.quota
+    }
+
+    /// The counters of a limit.
+    pub fn counters(&self, kind: QuotaKind) -> &QuotaCounters {
+        &self.counters[kind as usize]
+    }
+
+    #[inline]
+    fn charge(&self, kind: QuotaKind, units: u64, now_ns: u64) {
+        if let Some(rate) = &self.rates[kind as usize] {
+            rate.charge(units, now_ns);
+            self.counters(kind).used.fetch_add(units, Ordering::Relaxed);
+        }
+    }
+
+    #[cold]
+    fn refuse(&self, kind: QuotaKind) -> QuotaExceeded {
+        self.counters(kind).refused.fetch_add(1, Ordering::Relaxed);
+        let limit = self.quota.get(kind);
+        QuotaExceeded {
+            scope: self.scope,
+            kind,
+            limit: limit.map_or(MAX_WAITING_POLLS, u64::from),
+        }
+    }
+
+    fn take_slot(&self, kind: QuotaKind, limit: u64) -> Result<QuotaSlot, QuotaExceeded> {
+        let one_more = |used| (used < limit).then_some(used + 1);
+        let used = &self.counters(kind).used;
+        match used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
+            Ok(_) => Ok(QuotaSlot {
+                counters: Arc::clone(&self.counters),
+                kind,
+            }),
+            Err(_) => Err(self.refuse(kind)),
+        }
+    }
+}
+
+/// One connection or waiting poll, which counts until this is dropped.
+#[derive(Debug)]
+struct QuotaSlot {
+    counters: Arc<QuotaCounterSet>,
+    kind: QuotaKind,
+}
+
+impl Drop for QuotaSlot {
+    fn drop(&mut self) {
+        let used = &self.counters[self.kind as usize].used;
+        used.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The places of one connection in the quotas of its users and topics. It is dropped with the
+/// connection.
+#[derive(Debug, Default)]
+pub struct ConnectionQuotaSlots(Mutex<Vec<QuotaSlot>>);
+
+/// The places of a waiting poll in the quotas of its user and its topic.
+#[derive(Debug)]
+pub struct PollQuotaSlots {
+    _slots: [Option<QuotaSlot>; 2],
+}
+
+/// The quotas that apply to a request. A request that one of them refuses costs nothing in the
+/// other.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestQuotas<'a> {
+    /// That of the user who has signed the request.
+    pub user: Option<&'a QuotaLimiter>,
+    /// That of its topic.
+    pub topic: Option<&'a QuotaLimiter>,
+}
+
+impl<'a> RequestQuotas<'a> {
+    /// Whether nothing limits the request.
+    #[inline]
+    pub fn is_empty(self) -> bool {
+        self.user.is_none() && self.topic.is_none()
+    }
+
+    #[inline]
+    fn each(self, mut visit: impl FnMut(&'a QuotaLimiter)) {
+        if let Some(user) = self.user {
+            visit(user);
+        }
+        if let Some(topic) = self.topic {
+            visit(topic);
+        }
+    }
+
+    /// Counts the connection, if it is not counted yet.
+    #[inline]
+    pub fn admit_connection(self, slots: &ConnectionQuotaSlots) -> Result<(), QuotaExceeded> {
+        let limited = |limiter: Option<&'a QuotaLimiter>| {
+            Some((limiter?, limiter?.quota.get(QuotaKind::Connections)?))
+        };
+        let both = [limited(self.user), limited(self.topic)];
+        if both.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        let mut slots = slots.0.lock();
+        let before = slots.len();
+        for (limiter, limit) in both.into_iter().flatten() {
+            let is_of_limiter = |slot: &QuotaSlot| Arc::ptr_eq(&slot.counters, &limiter.counters);
+            if !slots.iter().any(is_of_limiter) {
+                let slot = limiter.take_slot(QuotaKind::Connections, limit.get());
+                let slot = slot.inspect_err(|_| slots.truncate(before))?;
+                slots.push(slot);
+            }
+        }
+        Ok(())
+    }
+
+    /// Charges a send, and returns how long it has to wait before it is stored.
+    ///
+    /// # Errors
+    ///
+    /// If that would be longer than `max_delay`. Nothing is charged then.
+    #[inline]
+    pub fn admit_send(
+        self,
+        (messages, bytes): (u64, u64),
+        max_delay: Duration,
+        now: Duration,
+    ) -> Result<Duration, QuotaExceeded> {
+        let now_ns = nanoseconds(now);
+        let delay = self.delay(SEND_RATES, max_delay, now_ns)?;
+        self.charge(SEND_RATES, [messages, bytes], now_ns);
+        Ok(delay)
+    }
+
+    /// How long a pull or pop has to wait before it reads. What it gets is charged afterwards, with
+    /// [`RequestQuotas::charge_poll`].
+    ///
+    /// # Errors
+    ///
+    /// If that would be longer than `max_delay`.
+    pub fn admit_poll(self, max_delay: Duration, now: Duration) -> Result<Duration, QuotaExceeded> {
+        self.delay(POLL_RATES, max_delay, nanoseconds(now))
+    }
+
+    /// Whether a pull or pop may read at once.
+    pub fn may_poll(self, now: Duration) -> bool {
+        self.longest_delay(POLL_RATES, nanoseconds(now)).is_none()
+    }
+
+    /// Charges what a pull or pop has got.
+    pub fn charge_poll(self, (messages, bytes): (u64, u64), now: Duration) {
+        self.charge(POLL_RATES, [messages, bytes], nanoseconds(now));
+    }
+
+    /// The lower one of the two limits of this kind; `usize::MAX` without any.
+    pub fn limit(self, kind: QuotaKind) -> usize {
+        let mut lowest = u64::MAX;
+        self.each(|of| lowest = lowest.min(of.quota.get(kind).map_or(u64::MAX, u64::from)));
+        usize::try_from(lowest).unwrap_or(usize::MAX)
+    }
+
+    /// Counts a poll that waits, for messages or for its quota.
+    pub fn admit_waiting_poll(self) -> Result<PollQuotaSlots, QuotaExceeded> {
+        let take = |limiter: &QuotaLimiter| {
+            let limit = limiter.quota.get(QuotaKind::WaitingPolls);
+            let limit = limit.map_or(MAX_WAITING_POLLS, u64::from);
+            limiter.take_slot(QuotaKind::WaitingPolls, limit)
+        };
+        let user = self.user.map(take).transpose()?;
+        let topic = self.topic.map(take).transpose()?;
+        Ok(PollQuotaSlots {
+            _slots: [user, topic],
+        })
+    }
+
+    #[inline]
+    fn charge(self, kinds: [QuotaKind; 2], units: [u64; 2], now_ns: u64) {
+        self.each(|limiter| {
+            limiter.charge(kinds[0], units[0], now_ns);
+            limiter.charge(kinds[1], units[1], now_ns);
+        });
+    }
+
+    /// The limit for which a request has to wait longest, with that time in nanoseconds.
+    #[inline]
+    fn longest_delay(
+        self,
+        kinds: [QuotaKind; 2],
+        now_ns: u64,
+    ) -> Option<(&'a QuotaLimiter, QuotaKind, u64)> {
+        let mut longest = None;
+        self.each(|limiter| {
+            for kind in kinds {
+                let rate = limiter.rates[kind as usize].as_ref();
+                let delay_ns = rate.map_or(0, |rate| rate.delay_ns(now_ns));
+                if delay_ns > longest.map_or(0, |(_, _, ns)| ns) {
+                    longest = Some((limiter, kind, delay_ns));
+                }
+            }
+        });
+        longest
+    }
+
+    #[inline]
+    fn delay(
+        self,
+        kinds: [QuotaKind; 2],
+        max_delay: Duration,
+        now_ns: u64,
+    ) -> Result<Duration, QuotaExceeded> {
+        let Some((limiter, kind, delay_ns)) = self.longest_delay(kinds, now_ns) else {
+            return Ok(Duration::ZERO);
+        };
+        let delay = Duration::from_nanos(delay_ns);
+        if delay > max_delay {
+            return Err(limiter.refuse(kind));
+        }
+        let QuotaCounters {
+            delayed, delay_us, ..
+        } = limiter.counters(kind);
+        delayed.fetch_add(1, Ordering::Relaxed);
+        delay_us.fetch_add(delay_ns / 1_000, Ordering::Relaxed);
+        Ok(delay)
+    }
+}
+
+/// It is enough for 584 years.
+fn nanoseconds(time: Duration) -> u64 {
+    time.as_nanos() as u64
+}
+
+#[cfg(test)]
+mod tests;

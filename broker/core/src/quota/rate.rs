@@ -1,0 +1,92 @@
+//! A limit of messages or bytes a second, as a bucket that may be overdrawn.
+//!
+//! A request passes when the requests before it are paid for, whatever its own size. So a message
+//! that is larger than the quota of a second gets through, and a pull can be charged when its size
+//! is known. `governor` keeps the account.
+
+use std::cell::Cell;
+use std::num::{NonZeroU32, NonZeroU64};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use governor::RateLimiter;
+use governor::middleware::StateInformationMiddleware;
+use governor::nanos::Nanos;
+use governor::state::{InMemoryState, NotKeyed};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// A client that was idle may use the quota of this time at once.
+const BURST_NS: u64 = SECOND_NS;
+/// `governor` needs a whole number of nanoseconds for each cell. With at most so many cells a
+/// second, rounding takes away less than 1 %. Higher rates have several bytes in a cell.
+const MAX_CELLS_PER_SECOND: u64 = 10_000_000;
+/// Most cells that can be owed. It is worth 7 minutes or more.
+const CAPACITY: NonZeroU32 = NonZeroU32::MAX;
+
+thread_local! {
+    static REQUEST_TIME_NS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Gives `governor` the time that the caller has read from the broker's clock. Reading that clock
+/// again for each limit would cost more than all the rest.
+struct RequestClock;
+
+impl governor::clock::Clock for RequestClock {
+    type Instant = Nanos;
+
+    fn now(&self) -> Nanos {
+        REQUEST_TIME_NS.get().into()
+    }
+}
+
+/// Times are nanoseconds of the monotonic clock.
+pub(super) struct RateLimit {
+    account: RateLimiter<NotKeyed, InMemoryState, RequestClock, StateInformationMiddleware>,
+    units_per_cell: NonZeroU64,
+    cell_ns: u64,
+    /// When the next request may pass.
+    ready_at_ns: AtomicU64,
+}
+
+impl RateLimit {
+    pub(super) fn new(per_second: NonZeroU64) -> Self {
+        let units_per_cell = per_second.get().div_ceil(MAX_CELLS_PER_SECOND);
+        let cell_ns = SECOND_NS.div_ceil(per_second.get() / units_per_cell);
+        let period = governor::Quota::with_period(std::time::Duration::from_nanos(cell_ns));
+        let period = period.unwrap_or(governor::Quota::per_second(CAPACITY));
+        // The account counts from the time at which it is made.
+        REQUEST_TIME_NS.set(0);
+        let state = InMemoryState::default();
+        Self {
+            account: RateLimiter::new(period.allow_burst(CAPACITY), state, RequestClock),
+            units_per_cell: NonZeroU64::new(units_per_cell).unwrap_or(NonZeroU64::MIN),
+            cell_ns,
+            ready_at_ns: AtomicU64::new(0),
+        }
+    }
+
+    /// How long a request has to wait for those before it.
+    #[inline]
+    pub(super) fn delay_ns(&self, now_ns: u64) -> u64 {
+        let ready_at_ns = self.ready_at_ns.load(Ordering::Relaxed);
+        ready_at_ns.saturating_sub(now_ns)
+    }
+
+    /// Counts messages or bytes.
+    #[inline]
+    pub(super) fn charge(&self, units: u64, now_ns: u64) {
+        let cells = u32::try_from(units.div_ceil(self.units_per_cell.get()));
+        let Some(cells) = NonZeroU32::new(cells.unwrap_or(u32::MAX)) else {
+            return;
+        };
+        REQUEST_TIME_NS.set(now_ns);
+        let free = match self.account.check_n(cells) {
+            Ok(Ok(account)) => account.remaining_burst_capacity(),
+            _ => 0,
+        };
+        let owed_ns = u64::from(CAPACITY.get() - free) * self.cell_ns;
+        if owed_ns > BURST_NS {
+            let ready_at_ns = now_ns + owed_ns - BURST_NS;
+            self.ready_at_ns.fetch_max(ready_at_ns, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,105 @@
+use protocol::quota::QuotaKind::*;
+
+use super::*;
+
+const START: Duration = Duration::from_hours(24);
+const SECOND: Duration = Duration::from_secs(1);
+const ZERO: Duration = Duration::ZERO;
+
+fn limiter(scope: QuotaScope, limits: &[(QuotaKind, u64)]) -> Arc<QuotaLimiter> {
+    QuotaLimiter::new(scope, limits.iter().copied().collect(), None).unwrap()
+}
+
+fn of_topic(topic: &QuotaLimiter) -> RequestQuotas<'_> {
+    RequestQuotas {
+        user: None,
+        topic: Some(topic),
+    }
+}
+
+#[test]
+fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
+    for (kind, rate, size) in [
+        (MessagesIn, 1, 1),
+        (MessagesIn, 300, 1),
+        (MessagesIn, 10, 64),
+        (BytesIn, 1_000, 4_000),
+        (BytesIn, 300_000_000, 1 << 20),
+        (BytesIn, 7_000_000_000, 4 << 20),
+    ] {
+        let topic = limiter(QuotaScope::Topic, &[(kind, rate)]);
+        let (mut now, mut sent) = (START, 0);
+        while now < START + 100 * SECOND {
+            let delay = of_topic(&topic).admit_send((size, size), Duration::MAX, now);
+            now += delay.unwrap();
+            sent += size;
+        }
+        let allowed = 99 * rate..=101 * rate + 2 * size;
+        assert!(allowed.contains(&sent), "{kind:?} {rate}: {sent}");
+    }
+}
+
+#[test]
+fn a_message_larger_than_a_second_of_the_quota_passes_and_the_next_one_pays() {
+    let topic = limiter(QuotaScope::Topic, &[(BytesIn, 1_000)]);
+    let send = |bytes, now| of_topic(&topic).admit_send((1, bytes), 2 * SECOND, now);
+    assert_eq!(send(10_000, START), Ok(ZERO));
+    let refused = send(1, START).unwrap_err().to_string();
+    assert_eq!(
+        refused,
+        "the topic is over its quota of 1000 bytesInPerSecond"
+    );
+    assert_eq!(send(1_000, START + 7 * SECOND), Ok(2 * SECOND));
+    // Time that was not used is not saved beyond one second.
+    let later = START + 1_000 * SECOND;
+    assert_eq!(send(2_000, later), Ok(ZERO));
+    assert_eq!(send(1, later), Ok(SECOND));
+}
+
+#[test]
+fn the_stricter_quota_decides_and_a_refusal_costs_nothing() {
+    let user = limiter(QuotaScope::User, &[(MessagesIn, 10)]);
+    let topic = limiter(QuotaScope::Topic, &[(MessagesIn, 100), (BytesOut, 50)]);
+    let both = RequestQuotas {
+        user: Some(&user),
+        ..of_topic(&topic)
+    };
+    assert_eq!(both.admit_send((20, 1), ZERO, START), Ok(ZERO));
+    let refused = both.admit_send((500, 1), ZERO, START).unwrap_err();
+    assert_eq!(refused.scope, QuotaScope::User);
+    assert_eq!(of_topic(&topic).admit_send((1, 1), ZERO, START), Ok(ZERO));
+    // Consumers have their own account.
+    assert!(both.may_poll(START));
+    both.charge_poll((1, 150), START);
+    assert!(!both.may_poll(START + SECOND));
+    assert_eq!(both.admit_poll(Duration::MAX, START), Ok(2 * SECOND));
+}
+
+#[test]
+fn connections_and_polls_count_until_they_end_also_after_a_change_of_the_quota() {
+    let user = limiter(QuotaScope::User, &[(Connections, 2), (WaitingPolls, 2)]);
+    let topic = limiter(QuotaScope::Topic, &[(Connections, 1), (WaitingPolls, 1)]);
+    let both = RequestQuotas {
+        user: Some(&user),
+        ..of_topic(&topic)
+    };
+    let [first, second] = [(); 2].map(|()| ConnectionQuotaSlots::default());
+    both.admit_connection(&first).unwrap();
+    both.admit_connection(&first).unwrap();
+    let poll = both.admit_waiting_poll().unwrap();
+    assert!(both.admit_connection(&second).is_err());
+    assert!(both.admit_waiting_poll().is_err());
+    for kind in [Connections, WaitingPolls] {
+        assert_eq!(user.counters(kind).used.load(Ordering::Relaxed), 1);
+    }
+
+    let changed = topic.quota().with(BytesIn, 1);
+    let changed = QuotaLimiter::new(QuotaScope::Topic, changed, Some(&topic)).unwrap();
+    let changed = of_topic(&changed);
+    changed.admit_connection(&first).unwrap();
+    assert!(changed.admit_connection(&second).is_err());
+    assert!(changed.admit_waiting_poll().is_err());
+    drop((first, poll));
+    changed.admit_connection(&second).unwrap();
+    changed.admit_waiting_poll().unwrap();
+}

@@ -1,0 +1,94 @@
+//! The metrics of quotas: one series for each limit of a user or a topic.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use broker_core::BrokerState;
+use broker_core::quota::{QuotaCounters, QuotaLimiter};
+use protocol::quota::QuotaKind;
+use remoting::metrics::{MetricLabels, MetricsPage};
+
+/// One limit of a user or a topic.
+pub(super) struct QuotaSeries {
+    labels: MetricLabels,
+    limiter: Arc<QuotaLimiter>,
+    kind: QuotaKind,
+    limit: u64,
+}
+
+/// All limits: those of users, then those of topics, each by name.
+pub(super) fn series(broker: &BrokerState) -> Vec<QuotaSeries> {
+    let topics = broker.metadata.topics.table();
+    let of_topics = topics
+        .iter()
+        .filter_map(|topic| Some((topic.name().to_owned(), topic.quota.clone()?)));
+    let mut limiters = broker.metadata.users.quotas();
+    limiters.extend(of_topics);
+    limiters.sort_by_cached_key(|(name, limiter)| (limiter.scope() as u8, name.clone()));
+    let mut all = Vec::new();
+    for (name, limiter) in limiters {
+        all.extend(limiter.quota().limits().map(|(kind, limit)| QuotaSeries {
+            labels: vec![
+                ("scope", limiter.scope().name().to_owned()),
+                ("name", name.clone()),
+                ("quota", kind.name().to_owned()),
+            ],
+            limiter: Arc::clone(&limiter),
+            kind,
+            limit: limit.get(),
+        }));
+    }
+    all
+}
+
+pub(super) fn add(page: &mut MetricsPage, all: &[QuotaSeries]) {
+    let (rates, counts): (Vec<_>, Vec<_>) = all.iter().partition(|series| {
+        !matches!(
+            series.kind,
+            QuotaKind::Connections | QuotaKind::WaitingPolls
+        )
+    });
+    let limits = all.iter().map(|s| (s.labels.clone(), s.limit as f64));
+    page.gauges(
+        "rocketmq_quota_limit",
+        "limit of a user or a topic on this broker",
+        limits.collect(),
+    );
+    page.counters(
+        "rocketmq_quota_charged",
+        "messages or bytes that were counted against a rate",
+        rows(rates.iter().copied(), |of| &of.used),
+    );
+    page.gauges(
+        "rocketmq_quota_in_use",
+        "connections or waiting polls that count against a limit",
+        rows(counts, |of| &of.used),
+    );
+    page.counters(
+        "rocketmq_quota_delayed_requests",
+        "requests that waited for a rate",
+        rows(rates.iter().copied(), |of| &of.delayed),
+    );
+    let delays = rows(rates, |of| &of.delay_us).into_iter();
+    page.counters(
+        "rocketmq_quota_delay_seconds",
+        "sum of the times for which requests waited for a rate",
+        delays.map(|(of, us)| (of, us as f64 / 1e6)).collect(),
+    );
+    page.counters(
+        "rocketmq_quota_refused_requests",
+        "requests that were refused because of a limit",
+        rows(all, |of| &of.refused),
+    );
+}
+
+fn rows<'a>(
+    all: impl IntoIterator<Item = &'a QuotaSeries>,
+    counter: fn(&QuotaCounters) -> &AtomicU64,
+) -> Vec<(MetricLabels, u64)> {
+    let row = |series: &QuotaSeries| {
+        let counter = counter(series.limiter.counters(series.kind));
+        (series.labels.clone(), counter.load(Ordering::Relaxed))
+    };
+    all.into_iter().map(row).collect()
+}

@@ -1,0 +1,160 @@
+//! Quotas of users and topics, which Apache RocketMQ does not have. A user has them as a field, a
+//! topic as attributes.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+
+/// A topic's attribute with a limit is this prefix and the name of its [`QuotaKind`].
+pub const ATTRIBUTE_PREFIX: &str = "quota.";
+
+/// What a limit counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaKind {
+    /// Messages a second that producers send.
+    MessagesIn,
+    /// Bytes a second that producers send.
+    BytesIn,
+    /// Messages a second that consumers get.
+    MessagesOut,
+    /// Bytes a second that consumers get.
+    BytesOut,
+    /// Connections that send or consume.
+    Connections,
+    /// Pulls and pops that wait.
+    WaitingPolls,
+}
+
+impl QuotaKind {
+    /// All kinds, in the order of their declaration.
+    pub const ALL: [Self; 6] = [
+        Self::MessagesIn,
+        Self::BytesIn,
+        Self::MessagesOut,
+        Self::BytesOut,
+        Self::Connections,
+        Self::WaitingPolls,
+    ];
+
+    /// The name in JSON, attributes, metrics and custom resources.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::MessagesIn => "messagesInPerSecond",
+            Self::BytesIn => "bytesInPerSecond",
+            Self::MessagesOut => "messagesOutPerSecond",
+            Self::BytesOut => "bytesOutPerSecond",
+            Self::Connections => "connections",
+            Self::WaitingPolls => "waitingPolls",
+        }
+    }
+
+    /// The kind whose limit is in this attribute of a topic.
+    pub fn of_attribute(key: &str) -> Option<Self> {
+        Self::named(key.strip_prefix(ATTRIBUTE_PREFIX)?)
+    }
+
+    fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    fn attribute(self) -> String {
+        format!("{ATTRIBUTE_PREFIX}{}", self.name())
+    }
+}
+
+/// The limits of a user or a topic on each broker. In JSON it is an object with a number for each
+/// limit; names of later versions are ignored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<String, NonZeroU64>")]
+#[serde(into = "BTreeMap<String, NonZeroU64>")]
+pub struct Quota([Option<NonZeroU64>; QuotaKind::ALL.len()]);
+
+impl Quota {
+    /// The limit of this kind, if there is one.
+    pub fn get(&self, kind: QuotaKind) -> Option<NonZeroU64> {
+        self.0[kind as usize]
+    }
+
+    /// The quota with this limit; 0 removes it.
+    #[must_use]
+    pub fn with(mut self, kind: QuotaKind, limit: u64) -> Self {
+        self.0[kind as usize] = NonZeroU64::new(limit);
+        self
+    }
+
+    /// Whether nothing is limited.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The limits that are set.
+    pub fn limits(self) -> impl Iterator<Item = (QuotaKind, NonZeroU64)> {
+        let all = QuotaKind::ALL.into_iter();
+        all.filter_map(move |kind| Some((kind, self.get(kind)?)))
+    }
+
+    /// The quota in the attributes of a topic. A value that is no positive number sets no limit.
+    pub fn of_attributes(attributes: &BTreeMap<String, String>) -> Self {
+        attributes
+            .iter()
+            .filter_map(|(key, value)| Some((QuotaKind::of_attribute(key)?, value.parse().ok()?)))
+            .collect()
+    }
+
+    /// Replaces the quota in the attributes of a topic, and keeps the other attributes.
+    pub fn write_attributes(self, attributes: &mut BTreeMap<String, String>) {
+        attributes.retain(|key, _| QuotaKind::of_attribute(key).is_none());
+        let limits = self.limits();
+        attributes.extend(limits.map(|(kind, limit)| (kind.attribute(), limit.to_string())));
+    }
+}
+
+impl FromIterator<(QuotaKind, u64)> for Quota {
+    fn from_iter<I: IntoIterator<Item = (QuotaKind, u64)>>(limits: I) -> Self {
+        let add = |quota: Self, (kind, limit)| quota.with(kind, limit);
+        limits.into_iter().fold(Self::default(), add)
+    }
+}
+
+impl From<BTreeMap<String, NonZeroU64>> for Quota {
+    fn from(limits: BTreeMap<String, NonZeroU64>) -> Self {
+        limits
+            .iter()
+            .filter_map(|(name, limit)| Some((QuotaKind::named(name)?, limit.get())))
+            .collect()
+    }
+}
+
+impl From<Quota> for BTreeMap<String, NonZeroU64> {
+    fn from(quota: Quota) -> Self {
+        let named = |(kind, limit): (QuotaKind, _)| (kind.name().to_owned(), limit);
+        quota.limits().map(named).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_is_the_same_after_json_and_after_attributes() {
+        let quota = Quota::from_iter([(QuotaKind::BytesIn, 1024), (QuotaKind::WaitingPolls, 8)]);
+        let json = r#"{"bytesInPerSecond":1024,"waitingPolls":8}"#;
+        assert_eq!(serde_json::to_string(&quota).unwrap(), json);
+        let later = json.replace('}', r#","storedBytes":1}"#);
+        assert_eq!(serde_json::from_str::<Quota>(&later).unwrap(), quota);
+        assert!(serde_json::from_str::<Quota>(r#"{"connections":0}"#).is_err());
+
+        let before = [("message.type", "FIFO"), ("quota.connections", "3")];
+        let mut attributes = before.map(|(k, v)| (k.to_owned(), v.to_owned())).into();
+        quota.write_attributes(&mut attributes);
+        assert_eq!(Quota::of_attributes(&attributes), quota);
+        let keys = [
+            "message.type",
+            "quota.bytesInPerSecond",
+            "quota.waitingPolls",
+        ];
+        assert!(attributes.keys().eq(keys));
+    }
+}

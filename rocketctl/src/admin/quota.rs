@@ -1,0 +1,221 @@
+//! The commands `quota set`, `list` and `delete`.
+
+use admin::AdminClient;
+use anyhow::{Result, ensure};
+use clap::{Args, Subcommand, ValueEnum};
+use protocol::body::UserInfo;
+use protocol::quota::{Quota, QuotaKind};
+use serde_json::json;
+
+use super::user::{TargetBrokerArgs, masters};
+use crate::global_args::GlobalArgs;
+use crate::output::{OutputFormat, TextTable};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum QuotaCommand {
+    /// Set limits of a user or a topic, which count on each broker. Other limits stay; 0 removes
+    /// one
+    Set(QuotaSetArgs),
+    /// List the limits of all users and topics
+    List(QuotaListArgs),
+    /// Remove all limits of a user or a topic
+    Delete(QuotaOwnerArgs),
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+enum QuotaScope {
+    User,
+    Topic,
+}
+
+impl QuotaScope {
+    fn noun(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::Topic => "topic",
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct QuotaOwnerArgs {
+    /// Whom the quota limits
+    #[arg(value_enum)]
+    scope: QuotaScope,
+    /// Name of the user or topic
+    #[arg(id = "owner", value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    target: TargetBrokerArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct QuotaSetArgs {
+    #[command(flatten)]
+    owner: QuotaOwnerArgs,
+    #[command(flatten)]
+    limits: QuotaLimitArgs,
+}
+
+#[derive(Args, Debug)]
+#[group(required = true, multiple = true)]
+struct QuotaLimitArgs {
+    /// Messages a second that producers may send
+    #[arg(long, value_name = "N")]
+    messages_in: Option<u64>,
+    /// Bytes a second that producers may send
+    #[arg(long, value_name = "N")]
+    bytes_in: Option<u64>,
+    /// Messages a second that consumers may get
+    #[arg(long, value_name = "N")]
+    messages_out: Option<u64>,
+    /// Bytes a second that consumers may get
+    #[arg(long, value_name = "N")]
+    bytes_out: Option<u64>,
+    /// Connections that may send or consume
+    #[arg(long, value_name = "N")]
+    connections: Option<u64>,
+    /// Pulls and pops that may wait
+    #[arg(long, value_name = "N")]
+    waiting_polls: Option<u64>,
+}
+
+impl QuotaLimitArgs {
+    fn apply(&self, before: Quota) -> Quota {
+        [
+            (QuotaKind::MessagesIn, self.messages_in),
+            (QuotaKind::BytesIn, self.bytes_in),
+            (QuotaKind::MessagesOut, self.messages_out),
+            (QuotaKind::BytesOut, self.bytes_out),
+            (QuotaKind::Connections, self.connections),
+            (QuotaKind::WaitingPolls, self.waiting_polls),
+        ]
+        .into_iter()
+        .fold(before, |quota, (kind, limit)| {
+            limit.map_or(quota, |limit| quota.with(kind, limit))
+        })
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct QuotaListArgs {
+    #[command(flatten)]
+    target: TargetBrokerArgs,
+    /// Output format
+    #[arg(short = 'o', long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()> {
+    match command {
+        QuotaCommand::Set(args) => change(global, &args.owner, |q| args.limits.apply(q)).await,
+        QuotaCommand::Delete(owner) => change(global, &owner, |_| Quota::default()).await,
+        QuotaCommand::List(args) => list(global, args).await,
+    }
+}
+
+/// Changes the quota on each master that has the user or topic.
+async fn change(
+    global: &GlobalArgs,
+    owner: &QuotaOwnerArgs,
+    change: impl Fn(Quota) -> Quota,
+) -> Result<()> {
+    let (admin, masters) = masters(global, &owner.target).await?;
+    let (noun, name) = (owner.scope.noun(), &owner.name);
+    let mut is_known = false;
+    for master in &masters {
+        let changed = match owner.scope {
+            QuotaScope::User => change_user(&admin, master, name, &change).await?,
+            QuotaScope::Topic => change_topic(&admin, master, name, &change).await?,
+        };
+        if let Some(quota) = changed {
+            is_known = true;
+            say!("{noun} {name} on {master}: {}", describe(quota));
+        }
+    }
+    ensure!(is_known, "there is no {noun} {name}");
+    Ok(())
+}
+
+/// Returns the new quota; `None` if the broker does not have the user.
+async fn change_user(
+    admin: &AdminClient,
+    broker: &str,
+    name: &str,
+    change: impl Fn(Quota) -> Quota,
+) -> Result<Option<Quota>> {
+    let read = async || {
+        let user = admin.user(broker, name).await?;
+        anyhow::Ok(user.map(|user| user.quota.unwrap_or_default()))
+    };
+    let Some(quota) = read().await?.map(change) else {
+        return Ok(None);
+    };
+    let update = UserInfo {
+        username: name.to_owned(),
+        quota: Some(quota),
+        ..UserInfo::default()
+    };
+    admin.update_user(broker, &update).await?;
+    // Brokers without quotas ignore the field.
+    ensure!(read().await? == Some(quota), "{broker} has no quotas");
+    Ok(Some(quota))
+}
+
+/// Returns the new quota; `None` if the broker does not have the topic.
+async fn change_topic(
+    admin: &AdminClient,
+    broker: &str,
+    name: &str,
+    change: impl Fn(Quota) -> Quota,
+) -> Result<Option<Quota>> {
+    let Some(mut topic) = admin.topic_config(broker, name).await? else {
+        return Ok(None);
+    };
+    let before = topic.attributes.clone();
+    let quota = change(Quota::of_attributes(&before));
+    quota.write_attributes(&mut topic.attributes);
+    let changes = admin::attribute_changes(&before, &topic.attributes);
+    admin
+        .change_topic(broker, &topic, changes.as_deref())
+        .await?;
+    Ok(Some(quota))
+}
+
+fn describe(quota: Quota) -> String {
+    if quota.is_empty() {
+        return "no limits".to_owned();
+    }
+    let limit = |(kind, limit): (QuotaKind, _)| format!("{}={limit}", kind.name());
+    quota.limits().map(limit).collect::<Vec<_>>().join(" ")
+}
+
+async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
+    let (admin, masters) = masters(global, &args.target).await?;
+    let mut all = Vec::new();
+    for master in &masters {
+        for user in admin.users(master, "").await? {
+            let quota = user.quota.unwrap_or_default();
+            all.push((QuotaScope::User.noun(), user.username, quota, master));
+        }
+        for (name, topic) in admin.topic_configs(master).await?.topic_config_table {
+            let quota = Quota::of_attributes(&topic.attributes);
+            all.push((QuotaScope::Topic.noun(), name, quota, master));
+        }
+    }
+    all.retain(|(_, _, quota, _)| !quota.is_empty());
+    let rows: Vec<_> = all
+        .iter()
+        .map(|(scope, name, quota, broker)| {
+            json!({"scope": scope, "name": name, "quota": quota, "broker": broker})
+        })
+        .collect();
+    args.output.show(&rows, || {
+        let mut table = TextTable::new(["SCOPE", "NAME", "LIMITS", "BROKER"]);
+        for (scope, name, quota, broker) in &all {
+            let (scope, broker) = ((*scope).to_owned(), (*broker).clone());
+            table.row([scope, name.clone(), describe(*quota), broker]);
+        }
+        table.print();
+    })
+}
