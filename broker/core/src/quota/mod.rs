@@ -116,9 +116,16 @@ impl QuotaLimiter {
     }
 
     #[inline]
-    fn charge(&self, kind: QuotaKind, units: u64, now_ns: u64) {
+    fn is_prepaid(&self, kind: QuotaKind, units: u64) -> bool {
+        let rate = self.rates[kind as usize].as_ref();
+        rate.is_none_or(|rate| rate.is_prepaid(units))
+    }
+
+    /// Counts messages or bytes, if their rate is limited.
+    #[inline]
+    fn count(&self, kind: QuotaKind, units: u64, charge: impl FnOnce(&RateLimit, u64)) {
         if let Some(rate) = &self.rates[kind as usize] {
-            rate.charge(units, now_ns);
+            charge(rate, units);
             self.counters(kind).used.fetch_add(units, Ordering::Relaxed);
         }
     }
@@ -165,6 +172,13 @@ impl Drop for QuotaSlot {
 /// connection.
 #[derive(Debug, Default)]
 pub struct ConnectionQuotaSlots(Mutex<Vec<QuotaSlot>>);
+
+impl ConnectionQuotaSlots {
+    /// Frees the places before the value is dropped.
+    pub fn release(&self) {
+        self.0.lock().clear();
+    }
+}
 
 /// The places of a waiting poll in the quotas of its user and its topic.
 #[derive(Debug)]
@@ -232,9 +246,20 @@ impl<'a> RequestQuotas<'a> {
         self,
         (messages, bytes): (u64, u64),
         max_delay: Duration,
-        now: Duration,
+        now: impl FnOnce() -> Duration,
     ) -> Result<Duration, QuotaExceeded> {
-        let now_ns = nanoseconds(now);
+        let is_prepaid = |limiter: &QuotaLimiter| {
+            limiter.is_prepaid(QuotaKind::MessagesIn, messages)
+                && limiter.is_prepaid(QuotaKind::BytesIn, bytes)
+        };
+        if self.user.is_none_or(is_prepaid) && self.topic.is_none_or(is_prepaid) {
+            self.each(|limiter| {
+                limiter.count(QuotaKind::MessagesIn, messages, RateLimit::use_prepaid);
+                limiter.count(QuotaKind::BytesIn, bytes, RateLimit::use_prepaid);
+            });
+            return Ok(Duration::ZERO);
+        }
+        let now_ns = nanoseconds(now());
         let delay = self.delay(SEND_RATES, max_delay, now_ns)?;
         self.charge(SEND_RATES, [messages, bytes], now_ns);
         Ok(delay)
@@ -284,8 +309,9 @@ impl<'a> RequestQuotas<'a> {
     #[inline]
     fn charge(self, kinds: [QuotaKind; 2], units: [u64; 2], now_ns: u64) {
         self.each(|limiter| {
-            limiter.charge(kinds[0], units[0], now_ns);
-            limiter.charge(kinds[1], units[1], now_ns);
+            for (kind, units) in kinds.into_iter().zip(units) {
+                limiter.count(kind, units, |rate, units| rate.charge(units, now_ns));
+            }
         });
     }
 

@@ -3,10 +3,13 @@
 //! A request passes when the requests before it are paid for, whatever its own size. So a message
 //! that is larger than the quota of a second gets through, and a pull can be charged when its size
 //! is known. `governor` keeps the account.
+//!
+//! Reading the clock and the account takes some 450 instructions. So while the account has room, a
+//! little is taken from it in advance, and most sends only count that down.
 
 use std::cell::Cell;
 use std::num::{NonZeroU32, NonZeroU64};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use governor::RateLimiter;
 use governor::middleware::StateInformationMiddleware;
@@ -16,6 +19,8 @@ use governor::state::{InMemoryState, NotKeyed};
 const SECOND_NS: u64 = 1_000_000_000;
 /// A client that was idle may use the quota of this time at once.
 const BURST_NS: u64 = SECOND_NS;
+/// The quota of this time is taken in advance.
+const ADVANCE_NS: u64 = SECOND_NS / 100;
 /// `governor` needs a whole number of nanoseconds for each cell. With at most so many cells a
 /// second, rounding takes away less than 1 %. Higher rates have several bytes in a cell.
 const MAX_CELLS_PER_SECOND: u64 = 10_000_000;
@@ -41,10 +46,13 @@ impl governor::clock::Clock for RequestClock {
 /// Times are nanoseconds of the monotonic clock.
 pub(super) struct RateLimit {
     account: RateLimiter<NotKeyed, InMemoryState, RequestClock, StateInformationMiddleware>,
-    units_per_cell: NonZeroU64,
+    units_per_cell: u64,
     cell_ns: u64,
     /// When the next request may pass.
     ready_at_ns: AtomicU64,
+    /// Units that the account has been charged for and no request has used. It is negative if
+    /// several threads took the last ones.
+    prepaid: AtomicI64,
 }
 
 impl RateLimit {
@@ -58,9 +66,10 @@ impl RateLimit {
         let state = InMemoryState::default();
         Self {
             account: RateLimiter::new(period.allow_burst(CAPACITY), state, RequestClock),
-            units_per_cell: NonZeroU64::new(units_per_cell).unwrap_or(NonZeroU64::MIN),
+            units_per_cell,
             cell_ns,
             ready_at_ns: AtomicU64::new(0),
+            prepaid: AtomicI64::new(0),
         }
     }
 
@@ -71,22 +80,47 @@ impl RateLimit {
         ready_at_ns.saturating_sub(now_ns)
     }
 
-    /// Counts messages or bytes.
+    /// Whether so many messages or bytes are paid for already.
     #[inline]
+    pub(super) fn is_prepaid(&self, units: u64) -> bool {
+        self.prepaid.load(Ordering::Relaxed) >= units.cast_signed()
+    }
+
+    /// Counts messages or bytes that are paid for already.
+    #[inline]
+    pub(super) fn use_prepaid(&self, units: u64) {
+        self.prepaid
+            .fetch_sub(units.cast_signed(), Ordering::Relaxed);
+    }
+
+    /// Counts messages or bytes.
     pub(super) fn charge(&self, units: u64, now_ns: u64) {
-        let cells = u32::try_from(units.div_ceil(self.units_per_cell.get()));
-        let Some(cells) = NonZeroU32::new(cells.unwrap_or(u32::MAX)) else {
+        self.use_prepaid(units);
+        let unpaid = self.prepaid.fetch_max(0, Ordering::Relaxed).min(0);
+        let cells = unpaid.unsigned_abs().div_ceil(self.units_per_cell);
+        let Some(owed_ns) = self.debit(cells, now_ns) else {
             return;
         };
+        if owed_ns > BURST_NS {
+            let ready_at_ns = now_ns + owed_ns - BURST_NS;
+            self.ready_at_ns.fetch_max(ready_at_ns, Ordering::Relaxed);
+        } else if owed_ns + ADVANCE_NS <= BURST_NS {
+            let cells = ADVANCE_NS / self.cell_ns;
+            self.debit(cells, now_ns);
+            let units = (cells * self.units_per_cell).cast_signed();
+            self.prepaid.fetch_add(units, Ordering::Relaxed);
+        }
+    }
+
+    /// Takes cells from the account, and returns the time until it is full again; `None` for no
+    /// cells.
+    fn debit(&self, cells: u64, now_ns: u64) -> Option<u64> {
+        let cells = NonZeroU32::new(u32::try_from(cells).unwrap_or(u32::MAX))?;
         REQUEST_TIME_NS.set(now_ns);
         let free = match self.account.check_n(cells) {
             Ok(Ok(account)) => account.remaining_burst_capacity(),
             _ => 0,
         };
-        let owed_ns = u64::from(CAPACITY.get() - free) * self.cell_ns;
-        if owed_ns > BURST_NS {
-            let ready_at_ns = now_ns + owed_ns - BURST_NS;
-            self.ready_at_ns.fetch_max(ready_at_ns, Ordering::Relaxed);
-        }
+        Some(u64::from(CAPACITY.get() - free) * self.cell_ns)
     }
 }

@@ -22,6 +22,7 @@ fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
     for (kind, rate, size) in [
         (MessagesIn, 1, 1),
         (MessagesIn, 300, 1),
+        (MessagesIn, 5_000, 3),
         (MessagesIn, 10, 64),
         (BytesIn, 1_000, 4_000),
         (BytesIn, 300_000_000, 1 << 20),
@@ -30,7 +31,7 @@ fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
         let topic = limiter(QuotaScope::Topic, &[(kind, rate)]);
         let (mut now, mut sent) = (START, 0);
         while now < START + 100 * SECOND {
-            let delay = of_topic(&topic).admit_send((size, size), Duration::MAX, now);
+            let delay = of_topic(&topic).admit_send((size, size), Duration::MAX, || now);
             now += delay.unwrap();
             sent += size;
         }
@@ -42,7 +43,7 @@ fn a_sender_that_waits_as_it_is_told_gets_its_rate_and_one_second_more() {
 #[test]
 fn a_message_larger_than_a_second_of_the_quota_passes_and_the_next_one_pays() {
     let topic = limiter(QuotaScope::Topic, &[(BytesIn, 1_000)]);
-    let send = |bytes, now| of_topic(&topic).admit_send((1, bytes), 2 * SECOND, now);
+    let send = |bytes, now| of_topic(&topic).admit_send((1, bytes), 2 * SECOND, || now);
     assert_eq!(send(10_000, START), Ok(ZERO));
     let refused = send(1, START).unwrap_err().to_string();
     assert_eq!(
@@ -64,10 +65,10 @@ fn the_stricter_quota_decides_and_a_refusal_costs_nothing() {
         user: Some(&user),
         ..of_topic(&topic)
     };
-    assert_eq!(both.admit_send((20, 1), ZERO, START), Ok(ZERO));
-    let refused = both.admit_send((500, 1), ZERO, START).unwrap_err();
+    assert_eq!(both.admit_send((20, 1), ZERO, || START), Ok(ZERO));
+    let refused = both.admit_send((500, 1), ZERO, || START).unwrap_err();
     assert_eq!(refused.scope, QuotaScope::User);
-    assert_eq!(of_topic(&topic).admit_send((1, 1), ZERO, START), Ok(ZERO));
+    assert_eq!(of_topic(&topic).admit_send((1, 1), ZERO, || START), Ok(ZERO));
     // Consumers have their own account.
     assert!(both.may_poll(START));
     both.charge_poll((1, 150), START);
@@ -102,4 +103,19 @@ fn connections_and_polls_count_until_they_end_also_after_a_change_of_the_quota()
     drop((first, poll));
     changed.admit_connection(&second).unwrap();
     changed.admit_waiting_poll().unwrap();
+}
+
+#[test]
+fn sends_within_the_quota_seldom_read_the_clock() {
+    let topic = limiter(QuotaScope::Topic, &[(MessagesIn, 10_000)]);
+    let (mut passed, mut reads) = (0, 0);
+    let mut now = || {
+        reads += 1;
+        START
+    };
+    while of_topic(&topic).admit_send((1, 1), ZERO, &mut now).is_ok() {
+        passed += 1;
+    }
+    assert_eq!(passed, 10_001);
+    assert!(reads < 200, "{reads}");
 }
