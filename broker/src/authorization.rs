@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
@@ -17,6 +18,7 @@ use broker_core::access::{
     AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
 };
 use broker_core::metadata::users::UserManager;
+use broker_core::quota::QuotaLimiter;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
@@ -125,7 +127,9 @@ impl Authorizer {
         )
         .map_err(|denied| self.refuse(caller, request, "", denied))?;
         let user = user.filter(|name| is_verified && !name.is_empty());
-        let is_same = |known: &&Principal| known.address == address && known.user() == user;
+        let is_same = |known: &&Principal| {
+            known.address == address && known.user() == user && known.has_current_quota()
+        };
         Ok(match previous.filter(is_same) {
             Some(known) => known.clone(),
             None => self.principal(protocol, address, user),
@@ -143,10 +147,19 @@ impl Authorizer {
             protocol,
             user: user.map(Arc::from),
             last_permitted: Mutex::default(),
+            quota: self.quota_of(user),
+            quota_generation: AtomicU64::new(0),
         };
         Principal {
             address,
             identity: Some(Arc::new(identity)),
+        }
+    }
+
+    fn quota_of(&self, user: Option<&str>) -> Option<Arc<QuotaLimiter>> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Users(users, _) => users.find(user?)?.quota.clone(),
         }
     }
 
@@ -210,6 +223,9 @@ struct Identity {
     user: Option<Arc<str>>,
     /// Spares the search in the user's policies when a producer sends to one topic.
     last_permitted: Mutex<Option<CachedPermission>>,
+    quota: Option<Arc<QuotaLimiter>>,
+    /// The last [`Authorizer::generation`] in which the user is known to have this quota.
+    quota_generation: AtomicU64,
 }
 
 struct CachedPermission {
@@ -268,6 +284,28 @@ impl Principal {
     /// The user; `None` without access control, or if the request needed no user.
     pub(crate) fn user(&self) -> Option<&str> {
         self.identity.as_ref()?.user.as_deref()
+    }
+
+    /// The quota that the user had when the request was authenticated.
+    pub(crate) fn quota(&self) -> Option<&Arc<QuotaLimiter>> {
+        self.identity.as_ref()?.quota.as_ref()
+    }
+
+    fn has_current_quota(&self) -> bool {
+        let Some(identity) = &self.identity else {
+            return true;
+        };
+        let generation = identity.authorizer.generation();
+        if identity.quota_generation.load(Ordering::Relaxed) != generation {
+            let current = identity.authorizer.quota_of(self.user());
+            if current.as_ref().map(Arc::as_ptr) != self.quota().map(Arc::as_ptr) {
+                return false;
+            }
+            identity
+                .quota_generation
+                .store(generation, Ordering::Relaxed);
+        }
+        true
     }
 
     /// # Errors

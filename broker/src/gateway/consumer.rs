@@ -119,6 +119,7 @@ impl GrpcGateway {
             from_last: true,
             attempt: is_ordered.then(|| request.attempt_id.unwrap_or_default().into()),
             connection: session.id(),
+            quota_slots: &session.quota_slots,
         };
         let job = Arc::new(pop_request::validate(
             broker,

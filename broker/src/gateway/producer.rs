@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broker_core::metadata::topic::Topic;
 use grpc::code;
@@ -22,10 +22,11 @@ use crate::messaging::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
     wait_for_new_topic,
 };
+use crate::messaging::quotas::{SendPacing, SendRejection};
 use crate::messaging::recall::{RecallRequest, recall};
 use crate::messaging::transactions::TransactionDecision;
 use crate::messaging::worker::run_blocking;
-use crate::request_error::RequestError;
+use crate::request_error::{RequestError, busy};
 
 thread_local! {
     /// Reused for the next message: those of the appender, and the properties as text.
@@ -39,6 +40,9 @@ struct PendingSend {
     /// Success, or that no slave has the message.
     code: i32,
     bytes: usize,
+    topic: String,
+    /// How long a quota delays the response.
+    delay: Duration,
     /// Set if the name servers may not know the topic yet.
     new_topic: Option<Arc<Topic>>,
 }
@@ -67,6 +71,7 @@ impl GrpcGateway {
                     &caller.principal,
                     message,
                     entries.len(),
+                    pending.last(),
                 ) {
                     Ok((entry, appended)) => {
                         entries.push(entry);
@@ -77,7 +82,9 @@ impl GrpcGateway {
             }
         }
         group_commit::write(broker).await;
+        let mut delay = Duration::ZERO;
         for mut send in pending {
+            delay = delay.max(send.delay);
             if let Some(topic) = &send.new_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
                     Some(end) => send.target.end = send.target.end.max(end),
@@ -89,6 +96,9 @@ impl GrpcGateway {
                 Ok(()) => entries[send.entry] = failed(RequestError::new(send.code, "").into()),
                 Err(refused) => entries[send.entry] = failed(refused.into()),
             }
+        }
+        if !delay.is_zero() {
+            Box::pin(tokio::time::sleep_until((received + delay).into())).await;
         }
         Ok(entries)
     }
@@ -162,13 +172,15 @@ fn failed(status: Status) -> SendResultEntry {
     }
 }
 
-/// Checks a message and appends it. `entry` is its index in the request.
+/// Checks a message and appends it. `entry` is its index in the request, and `previous` the last
+/// message of the request that was appended.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
     principal: &Principal,
     mut message: Message,
     entry: usize,
+    previous: Option<&PendingSend>,
 ) -> Result<(SendResultEntry, PendingSend), Status> {
     let broker = appender.broker;
     let name = topic_of(message.topic.take())?;
@@ -215,15 +227,25 @@ fn append(
             batch: false,
             limits_retries: false,
             in_flight: 0,
+            quota_slots: &session.quota_slots,
+            pacing: match previous {
+                Some(previous) if previous.topic == name => SendPacing::RestOfBatch,
+                _ => SendPacing::DelayedResponse,
+            },
         })?;
         if session.add_publication(principal, &name) {
             // Otherwise nobody could be asked for a transaction until the next heartbeat.
             session.register(principal)?;
         }
         let era = broker.acks.epoch();
-        let stored = appender
-            .put(buffers, &request)
-            .inspect_err(|_| broker.node.stats.put_failed())?;
+        let stored = appender.put(buffers, &request).map_err(|rejection| {
+            broker.node.stats.put_failed();
+            match rejection {
+                SendRejection::Refused(refused) => refused,
+                SendRejection::Deferred(_) => busy(),
+            }
+        })?;
+        drop(request);
         let transaction = is_half.then(|| TransactionId {
             log_offset: stored.appended.phy_offset.cast_signed(),
             queue_offset: stored.appended.queue_offset,
@@ -247,6 +269,8 @@ fn append(
                 era,
             },
             code: stored.code,
+            topic: name,
+            delay: stored.delay,
             bytes: sent.body.len() + properties.len(),
             new_topic: (!stored.topic.is_registered()).then(|| Arc::clone(&stored.topic)),
         };

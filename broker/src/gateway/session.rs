@@ -13,6 +13,7 @@ use broker_core::client::{ClientChannelInfo, ClientSession};
 use broker_core::pop::queue::{PopBatchId, PopLeaseHolder};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{HeldPopBatch, PopQueueId};
+use broker_core::quota::ConnectionQuotaSlots;
 use bytes::Bytes;
 use futures::channel::mpsc::Sender;
 use grpc::message::{TelemetryCommand, client_type};
@@ -154,6 +155,8 @@ pub(super) struct GrpcSession {
     broker: Arc<BrokerState>,
     /// Stands for a connection in the tables of clients and waiting pops.
     id: u64,
+    /// In quotas, a client counts as one connection.
+    pub(super) quota_slots: ConnectionQuotaSlots,
     client_id: Arc<str>,
     /// Of the call that has opened the session.
     principal: Principal,
@@ -193,6 +196,7 @@ impl ClientSession for GrpcSession {
         drop(profile);
         if was_open {
             client_manage::connection_closed(&self.broker, self.id);
+            self.quota_slots.release();
             self.presence.lock().commands = None;
         }
     }
@@ -208,6 +212,7 @@ impl GrpcSession {
         Self {
             broker: Arc::clone(broker),
             id: Connection::next_id(),
+            quota_slots: ConnectionQuotaSlots::default(),
             client_id: call.client_id().into(),
             principal: principal.clone(),
             language: LanguageCode::from_name(call.language()),

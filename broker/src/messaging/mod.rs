@@ -15,6 +15,7 @@ pub(crate) mod pop_request;
 pub(crate) mod properties;
 pub(crate) mod pull;
 pub(crate) mod put;
+pub(crate) mod quotas;
 pub(crate) mod recall;
 pub(crate) mod retries;
 pub(crate) mod revive;

@@ -18,6 +18,7 @@ use broker_core::pop::queue::{
 };
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId, PopTopicKind};
+use broker_core::quota::{QuotaLimiter, RequestQuotas};
 use bytes::BytesMut;
 use memory::{MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
@@ -30,9 +31,9 @@ use tokio::sync::oneshot;
 
 use super::group_commit::DurabilityTarget;
 use super::inner::{append, own_topic, queue_of};
-use super::leases;
 use super::put::busy;
 use super::revive::PopRedelivery;
+use super::{leases, quotas};
 use crate::request_error::RequestError;
 
 /// Most bytes of messages in one response. A single message may be longer.
@@ -63,6 +64,14 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) attempt: Option<Box<str>>,
     /// The connection of the consumer, or 0.
     pub(crate) connection: u64,
+    /// The quota of the consumer's user.
+    pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
+}
+
+impl ValidatedPopRequest {
+    pub(super) fn quotas(&self) -> RequestQuotas<'_> {
+        self.topic.quotas(self.user_quota.as_ref())
+    }
 }
 
 /// Messages for one consumer.
@@ -125,8 +134,9 @@ pub(crate) async fn pop(
 ) -> Result<PopResult, EmptyPopReason> {
     let mut is_last = false;
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
+    quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
-    let mut granted = None;
+    let (mut granted, mut quota_slots) = (None, None);
     loop {
         let known = tokio::time::timeout_at(search_until.into(), broker.leases.wait_loaded()).await;
         if known.is_err() || !is_there() {
@@ -159,6 +169,9 @@ pub(crate) async fn pop(
                 tokio::task::yield_now().await;
                 continue;
             }
+        }
+        if quota_slots.is_none() {
+            quota_slots = Some(quotas::admit_waiting_pop(job.quotas())?);
         }
         // After the deadline there is one more attempt, because a message may have arrived at the
         // same moment.
@@ -231,6 +244,9 @@ pub(crate) fn release_undelivered(
 
 /// Looks for messages in memory and hands them out.
 pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> PopAttemptOutcome {
+    if !quotas::may_pop(broker, job.quotas()) {
+        return PopAttemptOutcome::More;
+    }
     attempt_in_memory(broker, job, &mut None)
 }
 
@@ -843,6 +859,10 @@ impl<'a> PopCollector<'a> {
         let bytes = self.records.len() as u64;
         let of_group = self.job.topic.group_stats(stats, group);
         stats.get(&of_group, self.count as u64, bytes);
+        let now = || broker.node.clock.monotonic();
+        self.job
+            .quotas()
+            .charge_poll((self.count as u64, bytes), now);
         // Several ordered queues can become free at once, with one wake-up for all of them.
         let may_leave_queues = self.job.attempt.is_some() && self.job.queue_id.is_none();
         if self.rest > 0 || self.has_more || may_leave_queues {
@@ -940,6 +960,9 @@ pub(crate) async fn wait_for_message(
         if has_message(broker, job) {
             return (true, false);
         }
+        let Ok(_slots) = job.quotas().admit_waiting_poll() else {
+            return (false, true);
+        };
         let woken = tokio::time::timeout_at(deadline, waiting.woken()).await;
         if woken.is_err() {
             return (has_message(broker, job), false);

@@ -9,7 +9,9 @@ use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic, perm};
 use broker_core::pop::PopTopicKind;
 use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::MAX_BATCH;
+use broker_core::quota::ConnectionQuotaSlots;
 use config::broker::BrokerConfig;
+use protocol::quota::QuotaKind;
 use protocol::response_code;
 
 use super::pop::{PoppedQueueBatch, ValidatedPopRequest};
@@ -58,6 +60,8 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) invisible_ms: i64,
     /// Type and text of the filter. An empty text matches every message.
     pub(crate) filter: (&'a str, &'a str),
+    /// Those of the consumer's connection.
+    pub(crate) quota_slots: &'a ConnectionQuotaSlots,
     /// The others are as in [`ValidatedPopRequest`].
     pub(crate) from_last: bool,
     pub(crate) attempt: Option<Box<str>>,
@@ -76,7 +80,9 @@ pub(crate) fn validate(
         job.filter =
             subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
     }
-    job.max_count = usize::try_from(options.max_count).unwrap_or(0).max(1);
+    job.quotas().admit_connection(options.quota_slots)?;
+    let asked = usize::try_from(options.max_count).unwrap_or(0);
+    job.max_count = asked.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
     job.invisible_ms = options.invisible_ms;
     job.from_last = options.from_last;
     job.connection = options.connection;
@@ -159,6 +165,7 @@ pub(crate) fn job(
         from_last: false,
         attempt,
         connection: 0,
+        user_quota: request.principal().quota().cloned(),
     })
 }
 

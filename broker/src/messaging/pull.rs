@@ -26,6 +26,8 @@ use remoting::Connection;
 use remoting::connection::ResponseTurn;
 use store::{GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus};
 
+use crate::request_error::RequestError;
+
 /// How long the pull of a group waits that has read too much from the old part of the log.
 const COLD_PAUSE: Duration = Duration::from_secs(1);
 
@@ -146,7 +148,11 @@ pub(crate) fn serve(
     match run(broker, connection, job, out, true) {
         PullAttemptOutcome::Answered => {}
         PullAttemptOutcome::Cold(job) => read_cold(broker, connection, job),
-        PullAttemptOutcome::Wait(job) => {
+        PullAttemptOutcome::Wait(mut job) => {
+            if let Err(exceeded) = job.admit_waiting() {
+                let refusal = RemotingCommand::from(RequestError::from(exceeded));
+                return refusal.reply_to(&job.reply_key()).encode(out);
+            }
             let wait = job.suspend.unwrap_or_default();
             if let Some(job) = broker.held.hold(connection, job, Instant::now() + wait) {
                 // The pull was not kept, because a message arrived meanwhile or the connection is
@@ -579,6 +585,9 @@ fn count_response(
             u64::from(result.count),
             bytes as u64,
         );
+        let now = || broker.node.clock.monotonic();
+        job.quotas()
+            .charge_poll((result.count.into(), bytes as u64), now);
         broker.metadata.offsets.commit_pull_offset(
             &job.group,
             job.topic.name(),

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
@@ -16,6 +17,7 @@ use broker_core::metadata::topic::{
     perm,
 };
 use broker_core::metadata::{committer, topic};
+use broker_core::quota::ConnectionQuotaSlots;
 use config::broker::BrokerConfig;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -30,6 +32,7 @@ use super::properties::{
     MessagePropertyScanCache, ScannedMessageProperties, close_properties, remove_properties, scan,
     strip_broker_properties, tags_code,
 };
+use super::quotas::{self, SendPacing, SendRejection};
 use super::timers::{DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target};
 use super::transactions;
 use crate::authorization::{AccessControlled, AclResources, Authorized, published};
@@ -58,6 +61,9 @@ pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) limits_retries: bool,
     /// Bytes of this connection's requests that are not answered yet.
     pub(crate) in_flight: usize,
+    /// Those of this connection.
+    pub(crate) quota_slots: &'a ConnectionQuotaSlots,
+    pub(crate) pacing: SendPacing,
 }
 
 impl AccessControlled for ProducerSendRequest<'_> {
@@ -81,6 +87,8 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) code: i32,
     /// With which the producer decides on the message later.
     pub(crate) ticket: Option<TransactionOrRecallHandle>,
+    /// How long a quota delays the response, with [`SendPacing::DelayedResponse`].
+    pub(crate) delay: Duration,
 }
 
 /// What a producer needs to decide on its message later.
@@ -145,12 +153,30 @@ impl std::ops::Deref for ResolvedTopic<'_> {
 }
 
 impl<'a> MessageAppender<'a> {
-    /// Checks a message or a batch and appends it.
+    /// Checks a message or a batch, charges it to its quotas and appends it.
     pub(crate) fn put(
         &self,
         scratch: &mut PutMessageBuffers,
         sent: &Authorized<ProducerSendRequest<'_>>,
-    ) -> Result<AppendedMessage<'a>, RequestError> {
+    ) -> Result<AppendedMessage<'a>, SendRejection> {
+        let (topic, queue_id) = self.check(scratch, sent)?;
+        let delay = quotas::admit_send(self.broker, sent, &topic)?;
+        let mut stored = if sent.batch {
+            self.put_batch(scratch, sent, topic, queue_id)?
+        } else {
+            self.put_one(scratch, sent, topic, queue_id)?
+        };
+        stored.delay = delay;
+        Ok(stored)
+    }
+
+    /// Returns the topic and the queue.
+    #[inline]
+    fn check(
+        &self,
+        scratch: &mut PutMessageBuffers,
+        sent: &Authorized<ProducerSendRequest<'_>>,
+    ) -> Result<(ResolvedTopic<'a>, i32), RequestError> {
         let header = sent.header;
         if let Err((code, remark)) = self.broker.accepts_sends() {
             return Err(RequestError::new(code, remark));
@@ -194,11 +220,7 @@ impl<'a> MessageAppender<'a> {
                 "the message has no body",
             ));
         }
-        if sent.batch {
-            self.put_batch(scratch, sent, topic, queue_id)
-        } else {
-            self.put_one(scratch, sent, topic, queue_id)
-        }
+        Ok((topic, queue_id))
     }
 
     fn put_one(
@@ -514,6 +536,7 @@ impl<'a> MessageAppender<'a> {
             level,
             code,
             ticket: None,
+            delay: Duration::ZERO,
         }
     }
 

@@ -188,6 +188,8 @@ pub(crate) fn check(
         filter,
         suspend: suspend.filter(|s| !full && !s.is_zero()),
         suggest,
+        user_quota: None,
+        quota_slots: None,
     })
 }
 

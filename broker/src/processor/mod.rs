@@ -38,6 +38,7 @@ use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
 use broker_core::metadata::committer::MetadataCommitEra;
 use broker_core::metadata::topic::{Topic, TopicTable};
+use broker_core::quota::ConnectionQuotaSlots;
 use bytes::BytesMut;
 use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
 use protocol::command::ReplyTarget;
@@ -51,7 +52,7 @@ use self::routes::{RequestCodeHandler, RequestDispatchEntry};
 use crate::authorization::{Authorizer, Principal};
 use crate::context::BrokerServices;
 use crate::messaging::put::PutMessageBuffers;
-use crate::messaging::{pull, subscription};
+use crate::messaging::{quotas, subscription};
 use crate::request_error::busy;
 
 impl RequestError {
@@ -98,6 +99,7 @@ pub struct ConnectionState {
     driven: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
+    quota_slots: ConnectionQuotaSlots,
 }
 
 /// One listening port of the broker.
@@ -166,9 +168,11 @@ impl RemotingService for RequestDispatcher {
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.vip_channel => {
                 let broker = &self.context.state;
                 let config = local.config.get_or_insert_with(|| broker.node.config());
-                match subscription::check(broker, connection, config, &request) {
-                    Err(refused) => refused.write(&request, out),
-                    Ok(job) => pull::serve(broker, connection, job, out),
+                let from = (connection, &local.quota_slots);
+                let served = subscription::check(broker, connection, config, &request)
+                    .and_then(|job| quotas::serve_pull(broker, from, principal, job, out));
+                if let Err(refused) = served {
+                    refused.write(&request, out);
                 }
             }
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {

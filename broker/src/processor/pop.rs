@@ -17,6 +17,7 @@ use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{PopQueueId, PopTopicKind};
+use broker_core::quota::ConnectionQuotaSlots;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::BatchAckMessageRequestBody;
@@ -72,7 +73,13 @@ pub(super) fn pop(
         .header()
         .map_err(RequestError::from)
         .and_then(|header: PopMessageRequestHeader| {
-            check(broker, config, principal, &header, connection.id())
+            check(
+                broker,
+                config,
+                principal,
+                &header,
+                (connection.id(), &local.quota_slots),
+            )
         });
     let (job, poll) = match checked {
         Ok(checked) => checked,
@@ -141,7 +148,7 @@ fn check(
     config: &BrokerConfig,
     principal: &Principal,
     header: &PopMessageRequestHeader,
-    connection: u64,
+    (connection, quota_slots): (u64, &ConnectionQuotaSlots),
 ) -> Result<(ValidatedPopRequest, Duration), RequestError> {
     let (group, topic) = (&header.consumer_group, &header.topic);
     let request =
@@ -179,6 +186,7 @@ fn check(
         from_last: header.init_mode == FROM_LAST,
         attempt: order.then(|| header.attempt_id.as_deref().unwrap_or_default().into()),
         connection,
+        quota_slots,
     };
     let job = pop_request::validate(broker, config, &request, options)?;
     let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));

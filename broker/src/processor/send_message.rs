@@ -24,6 +24,7 @@ use crate::messaging::put::{
     AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
     TransactionOrRecallHandle, wait_for_new_topic,
 };
+use crate::messaging::quotas::{SendPacing, SendRejection};
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
@@ -51,7 +52,7 @@ pub(super) fn send(
         table: &table,
     };
     let stored = SendHeader::parse(&request.header)
-        .map_err(RequestError::from)
+        .map_err(|error| SendRejection::Refused(RequestError::from(error)))
         .and_then(|header| {
             let sent = principal.authorize(ProducerSendRequest {
                 code: request.header.code,
@@ -60,6 +61,14 @@ pub(super) fn send(
                 batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
                 limits_retries: request.header.version >= VERSION_MAX_RECONSUME_TIMES,
                 in_flight: connection.in_flight(),
+                quota_slots: &local.quota_slots,
+                pacing: if connection.is_resumed() {
+                    SendPacing::Resumed
+                } else if request.header.is_oneway() {
+                    SendPacing::Oneway
+                } else {
+                    SendPacing::Deferred
+                },
             })?;
             putter.put(&mut local.scratch, &sent)
         });
@@ -72,7 +81,8 @@ pub(super) fn send(
                 queue_ack(local, request, stored, era);
             }
         }
-        Err(refused) => {
+        Err(SendRejection::Deferred(delay)) => connection.defer_request(delay),
+        Err(SendRejection::Refused(refused)) => {
             broker.node.stats.put_failed();
             refused.write_send(broker, request, out);
         }

@@ -47,7 +47,7 @@ impl GrpcService<Body> for Http2Channel {
 }
 
 /// One client, with its id in all calls.
-struct GrpcTestClient {
+pub(crate) struct GrpcTestClient {
     channel: Http2Channel,
     id: &'static str,
     /// Values of `x-mq-date-time` and `authorization`.
@@ -57,7 +57,7 @@ struct GrpcTestClient {
 type TelemetryStream = tonic::Streaming<TelemetryCommand>;
 
 impl GrpcTestClient {
-    async fn connect(port: u16, id: &'static str) -> Self {
+    pub(crate) async fn connect(port: u16, id: &'static str) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
@@ -68,6 +68,12 @@ impl GrpcTestClient {
             id,
             signed: None,
         }
+    }
+
+    /// Signs as a user whose password is `secret-1`.
+    pub(crate) fn signed_as(self, user: &str) -> Self {
+        let signed = signed(DATE, user);
+        Self { signed, ..self }
     }
 
     async fn grpc(&self) -> Grpc<Http2Channel> {
@@ -89,7 +95,7 @@ impl GrpcTestClient {
         request
     }
 
-    async fn call<Q, A>(&self, method: &str, message: Q) -> A
+    pub(crate) async fn call<Q, A>(&self, method: &str, message: Q) -> A
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
@@ -100,7 +106,10 @@ impl GrpcTestClient {
         response.unwrap().into_inner()
     }
 
-    async fn receive(&self, request: ReceiveMessageRequest) -> Result<Vec<Message>, i32> {
+    pub(crate) async fn receive(
+        &self,
+        request: ReceiveMessageRequest,
+    ) -> Result<Vec<Message>, i32> {
         let mut grpc = self.grpc().await;
         let codec = ProstCodec::<ReceiveMessageRequest, ReceiveMessageResponse>::default();
         let response = grpc.server_streaming(self.request(request), path("ReceiveMessage"), codec);
@@ -170,6 +179,17 @@ impl GrpcTestClient {
     }
 }
 
+const DATE: &str = "20261223T120000Z";
+
+/// Headers with the HMAC-SHA1 of [`DATE`] and the password `secret-1`.
+fn signed(date: &'static str, user: &str) -> Option<(&'static str, String)> {
+    let signature = "63706562701C078B8FB0404526A5E5AD2900167C";
+    let text = format!(
+        "MQv2-HMAC-SHA1 Credential={user}, SignedHeaders=x-mq-date-time, Signature={signature}"
+    );
+    Some((date, text))
+}
+
 fn path(method: &str) -> http::uri::PathAndQuery {
     let path = format!("/apache.rocketmq.v2.MessagingService/{method}");
     path.parse().unwrap()
@@ -189,7 +209,7 @@ fn seconds(seconds: u64) -> Option<::grpc::message::Duration> {
     Some(Duration::from_secs(seconds).into())
 }
 
-fn poll(group: &str, topic: &str) -> ReceiveMessageRequest {
+pub(crate) fn poll(group: &str, topic: &str) -> ReceiveMessageRequest {
     ReceiveMessageRequest {
         group: Some(Resource::named(group)),
         message_queue: Some(MessageQueue {
@@ -597,15 +617,6 @@ async fn check_accounts(of_users: bool) {
         let created = administrator.call(accounts::create(topic)).await;
         assert_eq!(created.code, response_code::SUCCESS);
     }
-    // HMAC-SHA1 of the date with `secret-1`.
-    let signature = "63706562701C078B8FB0404526A5E5AD2900167C";
-    let signed = |date, user: &str| {
-        let text = format!(
-            "MQv2-HMAC-SHA1 Credential={user}, SignedHeaders=x-mq-date-time, Signature={signature}"
-        );
-        Some((date, text))
-    };
-    const DATE: &str = "20261223T120000Z";
     for (signed, topic, expected) in [
         (signed(DATE, "somebody"), "own", code::OK),
         (signed(DATE, "somebody"), "other", code::FORBIDDEN),

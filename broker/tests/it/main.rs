@@ -21,6 +21,7 @@ mod memory;
 mod messages;
 mod metrics;
 mod pops;
+mod quotas;
 mod replies;
 mod state_log;
 mod support;

@@ -93,7 +93,7 @@ fn messages(group: &str, response: &RemotingCommand) -> Vec<PoppedMessage> {
         .collect()
 }
 
-fn pop_request(group: &str, topic: &str, most: &str, poll: &str) -> RemotingCommand {
+pub(crate) fn pop_request(group: &str, topic: &str, most: &str, poll: &str) -> RemotingCommand {
     let fields = [
         ("consumerGroup", group),
         ("topic", topic),

@@ -14,7 +14,7 @@ use crate::accounts::{client, create};
 use crate::ha::support::{bytes, config, has_slave, master, points_at, slave};
 use crate::support::{TestClient, metric};
 
-fn secured(config: BrokerConfig) -> BrokerConfig {
+pub(crate) fn secured(config: BrokerConfig) -> BrokerConfig {
     let root = r#"{"username":"root","password":"first"}"#;
     let inner = r#"{"accessKey":"brokers","secretKey":"inner"}"#;
     BrokerConfig {
@@ -26,12 +26,12 @@ fn secured(config: BrokerConfig) -> BrokerConfig {
     }
 }
 
-fn admin(broker: &Broker, user: &str, password: &str) -> (AdminClient, String) {
+pub(crate) fn admin(broker: &Broker, user: &str, password: &str) -> (AdminClient, String) {
     let TestClient { client, address } = client(broker, user, password);
     (AdminClient::new(client, ""), address)
 }
 
-fn user(name: &str, password: &str) -> UserInfo {
+pub(crate) fn user(name: &str, password: &str) -> UserInfo {
     UserInfo {
         username: name.to_owned(),
         password: Some(password.to_owned()),
@@ -39,7 +39,7 @@ fn user(name: &str, password: &str) -> UserInfo {
     }
 }
 
-fn acl(name: &str, entries: &[(&str, &str, &str)]) -> AclInfo {
+pub(crate) fn acl(name: &str, entries: &[(&str, &str, &str)]) -> AclInfo {
     let entries = entries
         .iter()
         .map(|(resource, actions, decision)| PolicyEntryInfo {

@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
 use crate::filter::SubscriptionFilter;
 use crate::metadata::topic::Topic;
+use crate::quota::{PollQuotaSlots, QuotaExceeded, QuotaLimiter, RequestQuotas};
 
 /// A waiting pop in [`PullRequestHoldService::count`]; pulls count one. So the thread that has new
 /// messages reads only one number to see that nobody waits.
@@ -63,9 +64,26 @@ pub struct ValidatedPullRequest {
     /// Broker ids that the response suggests for the next pull:
     /// `(if the consumer is slow, otherwise)`.
     pub suggest: (i64, i64),
+    /// The quota of the consumer's user.
+    pub user_quota: Option<Arc<QuotaLimiter>>,
+    /// Set from its first wait on.
+    pub quota_slots: Option<PollQuotaSlots>,
 }
 
 impl ValidatedPullRequest {
+    /// The quotas of its user and its topic.
+    pub fn quotas(&self) -> RequestQuotas<'_> {
+        self.topic.quotas(self.user_quota.as_ref())
+    }
+
+    /// Counts it as a waiting poll in these quotas, until it is dropped.
+    pub fn admit_waiting(&mut self) -> Result<(), QuotaExceeded> {
+        if self.quota_slots.is_none() {
+            self.quota_slots = Some(self.quotas().admit_waiting_poll()?);
+        }
+        Ok(())
+    }
+
     /// What the response repeats from the request.
     pub fn reply_key(&self) -> DetachedReplyTarget {
         DetachedReplyTarget {

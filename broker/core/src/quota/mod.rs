@@ -281,8 +281,10 @@ impl<'a> RequestQuotas<'a> {
     }
 
     /// Charges what a pull or pop has got.
-    pub fn charge_poll(self, (messages, bytes): (u64, u64), now: Duration) {
-        self.charge(POLL_RATES, [messages, bytes], nanoseconds(now));
+    pub fn charge_poll(self, (messages, bytes): (u64, u64), now: impl FnOnce() -> Duration) {
+        if !self.is_empty() {
+            self.charge(POLL_RATES, [messages, bytes], nanoseconds(now()));
+        }
     }
 
     /// The lower one of the two limits of this kind; `usize::MAX` without any.

@@ -68,10 +68,13 @@ fn the_stricter_quota_decides_and_a_refusal_costs_nothing() {
     assert_eq!(both.admit_send((20, 1), ZERO, || START), Ok(ZERO));
     let refused = both.admit_send((500, 1), ZERO, || START).unwrap_err();
     assert_eq!(refused.scope, QuotaScope::User);
-    assert_eq!(of_topic(&topic).admit_send((1, 1), ZERO, || START), Ok(ZERO));
+    assert_eq!(
+        of_topic(&topic).admit_send((1, 1), ZERO, || START),
+        Ok(ZERO)
+    );
     // Consumers have their own account.
     assert!(both.may_poll(START));
-    both.charge_poll((1, 150), START);
+    both.charge_poll((1, 150), || START);
     assert!(!both.may_poll(START + SECOND));
     assert_eq!(both.admit_poll(Duration::MAX, START), Ok(2 * SECOND));
 }

@@ -29,7 +29,7 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::committer::{MetadataChangeBatch, MetadataCommitError, MetadataCommitter};
 use crate::node::registrar::NamesrvRegistrar;
 use crate::node::stats::{BrokerStatsManager, ConsumerGroupGetStats, TopicStats};
-use crate::quota::{QuotaLimiter, QuotaScope};
+use crate::quota::{QuotaLimiter, QuotaScope, RequestQuotas};
 
 /// Longest name of a user's topic (upstream `TopicValidator.TOPIC_MAX_LENGTH`).
 pub const MAX_TOPIC_BYTES: usize = 127;
@@ -179,6 +179,15 @@ impl Topic {
     /// Notes that the name servers know the topic, or that answers should not wait for that again.
     pub fn set_registered(&self) {
         self.announced.store(true, Ordering::Relaxed);
+    }
+
+    /// The quotas of a request for this topic, whose user has the quota `user`.
+    #[inline]
+    pub fn quotas<'a>(&'a self, user: Option<&'a Arc<QuotaLimiter>>) -> RequestQuotas<'a> {
+        RequestQuotas {
+            user: user.map(Arc::as_ref),
+            topic: self.quota.as_deref(),
+        }
     }
 
     /// The topic's name.

@@ -1,0 +1,426 @@
+//! Quotas of users and topics, over both protocols. The monotonic clock of these brokers stands
+//! still, so each wait is known exactly, however slow the machine is.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use ::grpc::code as grpc_code;
+use ::grpc::message::*;
+use admin::AdminClient;
+use broker::{Broker, BrokerConfig, BrokerSettings};
+use harness::{eventually, free_port, pull_request, send_request, small_config, start_broker};
+use protocol::body::{TopicConfig, UserInfo};
+use protocol::message::{BatchMessage, push_batch_message, records};
+use protocol::quota::Quota;
+use protocol::quota::QuotaKind::{self, *};
+use protocol::response_code::{NO_PERMISSION, POLLING_FULL, POLLING_TIMEOUT, SUCCESS, SYSTEM_BUSY};
+use protocol::{RemotingCommand, request_code};
+use store::{Clock, SystemClock};
+
+use crate::accounts::{client, create};
+use crate::grpc::{GrpcTestClient, poll};
+use crate::ha::support::{config, has_slave, master, points_at, slave};
+use crate::pops::pop_request;
+use crate::support::{TestClient, metric};
+use crate::users::{acl, admin, secured, user};
+
+const PASSWORD: &str = "secret-1";
+const LONG_POLL_MS: u64 = 60_000;
+
+#[derive(Default)]
+struct StoppedClock {
+    passed_ms: AtomicU64,
+}
+
+impl Clock for StoppedClock {
+    fn now_ms(&self) -> i64 {
+        SystemClock.now_ms()
+    }
+
+    fn monotonic(&self) -> Duration {
+        Duration::from_hours(24) + Duration::from_millis(self.passed_ms.load(Ordering::SeqCst))
+    }
+}
+
+/// A broker with the topics `T` and `U`, and the users `noisy` and `quiet`, who may do everything
+/// that a permission can allow.
+struct QuotaFixture {
+    broker: Arc<Broker>,
+    clock: Arc<StoppedClock>,
+    _directory: tempfile::TempDir,
+}
+
+impl QuotaFixture {
+    async fn start() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = BrokerSettings::new(BrokerConfig {
+            grpc_server_port: free_port(),
+            ..secured(small_config(directory.path()))
+        });
+        let clock = Arc::<StoppedClock>::default();
+        let broker = Broker::start_with_clock(settings.unwrap(), Arc::clone(&clock) as _);
+        let broker = broker.await.unwrap();
+        eventually("the master serves", async || broker.state.node.is_master()).await;
+        populate(&broker).await;
+        Self {
+            broker,
+            clock,
+            _directory: directory,
+        }
+    }
+
+    /// Limits `T` or `noisy`.
+    async fn limit(&self, name: &str, limits: &[(QuotaKind, u64)]) {
+        let root = admin(&self.broker, "root", "first");
+        set_quota(&root, name, limits).await.unwrap();
+    }
+
+    fn pass(&self, ms: u64) {
+        self.clock.passed_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    fn remoting(&self, user: &str) -> TestClient {
+        client(&self.broker, user, PASSWORD)
+    }
+
+    async fn grpc(&self, user: &str, id: &'static str) -> GrpcTestClient {
+        let port = self.broker.state.node.settings.raw.grpc_server_port;
+        GrpcTestClient::connect(port, id).await.signed_as(user)
+    }
+
+    fn metric(&self, suffix: &str, kind: QuotaKind) -> f64 {
+        let label = format!("quota=\"{}\"", kind.name());
+        let name = format!("rocketmq_quota_{suffix}");
+        metric(&self.broker.metrics(), &name, &[&label]).unwrap()
+    }
+
+    async fn until_in_use(&self, kind: QuotaKind, count: f64) {
+        eventually(kind.name(), async || self.metric("in_use", kind) == count).await;
+    }
+
+    fn stored(&self, topic: &str) -> i64 {
+        self.broker.state.store.max_offset(topic, 0)
+    }
+}
+
+async fn populate(broker: &Broker) {
+    let (root, at) = admin(broker, "root", "first");
+    for topic in ["T", "U"] {
+        let topic = TopicConfig::new(topic, 1, 6);
+        root.create_topic(&at, &topic).await.unwrap();
+    }
+    for name in ["noisy", "quiet"] {
+        root.create_user(&at, &user(name, PASSWORD)).await.unwrap();
+        let all = acl(name, &[("*", "All", "Allow")]);
+        root.grant(&at, &all).await.unwrap();
+    }
+}
+
+async fn set_quota(
+    (admin, at): &(AdminClient, String),
+    name: &str,
+    limits: &[(QuotaKind, u64)],
+) -> admin::Result<()> {
+    let quota: Quota = limits.iter().copied().collect();
+    let Some(mut topic) = admin.topic_config(at, name).await? else {
+        let update = UserInfo {
+            quota: Some(quota),
+            ..user(name, PASSWORD)
+        };
+        return admin.update_user(at, &update).await;
+    };
+    let before = topic.attributes.clone();
+    quota.write_attributes(&mut topic.attributes);
+    let changes = admin::attribute_changes(&before, &topic.attributes);
+    admin.change_topic(at, &topic, changes.as_deref()).await
+}
+
+fn send(topic: &str, bytes: usize) -> RemotingCommand {
+    send_request(topic, 0, 1, "", &vec![b'x'; bytes])
+}
+
+fn batch(topic: &str, messages: usize) -> RemotingCommand {
+    let mut body = Vec::new();
+    for _ in 0..messages {
+        push_batch_message(
+            &mut body,
+            &BatchMessage {
+                flag: 0,
+                body: b"x",
+                properties: b"",
+            },
+        )
+        .unwrap();
+    }
+    let mut request = send_request(topic, 0, 1, "", &body);
+    request.code = request_code::SEND_BATCH_MESSAGE;
+    request
+}
+
+fn pull(offset: i64, suspend_ms: u64) -> RemotingCommand {
+    pull_request("g", "T", 0, offset, "*", suspend_ms)
+}
+
+/// The status of a gRPC call with this many messages for `T`.
+async fn grpc_send(client: &GrpcTestClient, messages: usize) -> i32 {
+    let message = Message {
+        topic: Some(Resource::named("T")),
+        system_properties: Some(SystemProperties {
+            message_id: "01".to_owned(),
+            ..SystemProperties::default()
+        }),
+        body: "x".into(),
+        ..Message::default()
+    };
+    let request = SendMessageRequest {
+        messages: vec![message; messages],
+    };
+    let response: SendMessageResponse = client.call("SendMessage", request).await;
+    response.status.unwrap().code
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused() {
+    for (name, scope) in [("noisy", "user"), ("T", "topic")] {
+        let rig = QuotaFixture::start().await;
+        rig.limit(name, &[(MessagesIn, 100)]).await;
+        let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
+        assert_eq!(noisy.call(batch("T", 120)).await.code, SUCCESS);
+        let begun = Instant::now();
+        assert_eq!(noisy.call(send("T", 1)).await.code, SUCCESS);
+        assert_eq!(grpc_send(&grpc, 1).await, grpc_code::OK);
+        assert!(begun.elapsed() >= Duration::from_millis(200 + 210));
+        assert_eq!(rig.metric("delay_seconds_total", MessagesIn), 0.41);
+
+        // A batch passes as a whole, and those behind it pay.
+        rig.pass(220);
+        assert_eq!(grpc_send(&grpc, 500).await, grpc_code::OK);
+        let refused = noisy.call(send("T", 1)).await;
+        let why = format!("[QUOTA]the {scope} is over its quota of 100 messagesInPerSecond");
+        assert_eq!((refused.code, refused.remark), (SYSTEM_BUSY, Some(why)));
+        assert_eq!(grpc_send(&grpc, 1).await, grpc_code::TOO_MANY_REQUESTS);
+        assert_eq!(rig.metric("refused_requests_total", MessagesIn), 2.0);
+
+        let quiet = rig.remoting("quiet");
+        assert_eq!(quiet.call(send("U", 1)).await.code, SUCCESS);
+        let (other_topic, other_user) = (noisy.call(send("U", 1)), quiet.call(send("T", 1)));
+        let served = [other_topic.await.code, other_user.await.code].map(|code| code == SUCCESS);
+        assert_eq!(served, [scope == "topic", scope == "user"]);
+
+        rig.pass(5_000);
+        assert_eq!(noisy.call(send("T", 1)).await.code, SUCCESS);
+        assert_eq!(rig.metric("charged_total", MessagesIn), 623.0);
+        assert_eq!(rig.stored("T"), 623 + i64::from(scope == "user"));
+        rig.broker.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_oneway_send_waits_where_another_would_be_refused() {
+    let rig = QuotaFixture::start().await;
+    let noisy = rig.remoting("noisy");
+    // The quota also applies to a connection that is open already.
+    assert_eq!(noisy.call(send("U", 1)).await.code, SUCCESS);
+    rig.limit("noisy", &[(BytesIn, 1_000)]).await;
+    assert_eq!(noisy.call(send("T", 3_001)).await.code, SUCCESS);
+    assert_eq!(noisy.call(send("T", 1)).await.code, SYSTEM_BUSY);
+    let begun = Instant::now();
+    let oneway = noisy.client.oneway(&noisy.address, send("T", 1));
+    oneway.await.unwrap();
+    eventually("it is stored", async || rig.stored("T") == 2).await;
+    assert!(begun.elapsed() > Duration::from_secs(2));
+    assert_eq!(rig.metric("charged_total", BytesIn), 3_002.0);
+
+    rig.limit("noisy", &[]).await;
+    assert_eq!(noisy.call(send("T", 9_000)).await.code, SUCCESS);
+    assert_eq!(noisy.call(send("T", 1)).await.code, SUCCESS);
+    rig.broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
+    let rig = QuotaFixture::start().await;
+    let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
+    assert_eq!(noisy.call(batch("T", 100)).await.code, SUCCESS);
+    rig.limit("noisy", &[(MessagesOut, 10)]).await;
+    let offsets = async |request| {
+        let response = noisy.call(request).await;
+        let all = records(&response.body).map(|record| record.unwrap().queue_offset);
+        (response.code, all.collect::<Vec<_>>())
+    };
+    let ten_from = |first: i64| (SUCCESS, (first..first + 10).collect());
+    // No response has more than the quota of a second.
+    assert_eq!(offsets(pull(0, 0)).await, ten_from(0));
+    let pop = |poll_ms| pop_request("g2", "T", "32", poll_ms);
+    assert_eq!(offsets(pop("60000")).await, ten_from(0));
+
+    let begun = Instant::now();
+    rig.pass(900);
+    assert_eq!(offsets(pull(10, 0)).await, ten_from(10));
+    rig.pass(1_000);
+    assert_eq!(grpc.receive(poll("g2", "T")).await.unwrap().len(), 10);
+    assert!(begun.elapsed() >= Duration::from_millis(200));
+    assert_eq!(rig.metric("delay_seconds_total", MessagesOut), 0.2);
+    assert_eq!(rig.metric("charged_total", MessagesOut), 40.0);
+
+    // One message is worth more than any of these polls waits.
+    rig.limit("noisy", &[(BytesOut, 1)]).await;
+    assert_eq!(offsets(pull(20, 0)).await, (SUCCESS, vec![20]));
+    assert_eq!(offsets(pull(21, 15_000)).await, (SYSTEM_BUSY, vec![]));
+    assert_eq!(offsets(pop("0")).await, (POLLING_TIMEOUT, vec![]));
+    assert_eq!(rig.remoting("quiet").call(pull(0, 0)).await.code, SUCCESS);
+    rig.pass(1_000_000);
+    assert_eq!(offsets(pop("60000")).await.1[0], 20);
+    rig.broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_polls_of_both_protocols_count_until_they_are_answered() {
+    let rig = QuotaFixture::start().await;
+    rig.limit("T", &[(WaitingPolls, 2)]).await;
+    let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
+    let others = async {
+        rig.until_in_use(WaitingPolls, 2.0).await;
+        assert_eq!(noisy.call(pull(0, LONG_POLL_MS)).await.code, SYSTEM_BUSY);
+        let pop = pop_request("g3", "T", "1", "60000");
+        assert_eq!(noisy.call(pop).await.code, POLLING_FULL);
+        let refused = grpc.receive(poll("g2", "T")).await;
+        assert_eq!(refused.unwrap_err(), grpc_code::TOO_MANY_REQUESTS);
+        assert_eq!(noisy.call(send("T", 1)).await.code, SUCCESS);
+    };
+    let waiting = (
+        noisy.call(pull(0, LONG_POLL_MS)),
+        grpc.receive(poll("g2", "T")),
+    );
+    let (pulled, received, ()) = tokio::join!(waiting.0, waiting.1, others);
+    assert_eq!((pulled.code, received.unwrap().len()), (SUCCESS, 1));
+    rig.until_in_use(WaitingPolls, 0.0).await;
+    rig.broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_of_both_protocols_count_until_they_end() {
+    let rig = QuotaFixture::start().await;
+    rig.limit("noisy", &[(Connections, 2)]).await;
+    let (first, late) = (rig.remoting("noisy"), rig.remoting("noisy"));
+    let (grpc, late_grpc) = (rig.grpc("noisy", "a").await, rig.grpc("noisy", "b").await);
+    for _ in 0..2 {
+        assert_eq!(first.call(send("T", 1)).await.code, SUCCESS);
+        assert_eq!(grpc_send(&grpc, 1).await, grpc_code::OK);
+    }
+    for request in [send("T", 1), pull(0, 0), pop_request("g", "T", "1", "0")] {
+        assert_eq!(late.call(request).await.code, SYSTEM_BUSY);
+    }
+    assert_eq!(grpc_send(&late_grpc, 1).await, grpc_code::TOO_MANY_REQUESTS);
+    let refused = late_grpc.receive(poll("g", "T")).await;
+    assert_eq!(refused.unwrap_err(), grpc_code::TOO_MANY_REQUESTS);
+    let oneway = late.client.oneway(&late.address, send("T", 1));
+    oneway.await.unwrap();
+    eventually("it is stored", async || rig.stored("T") == 5).await;
+
+    first.client.disconnect(&first.address);
+    let goodbye = NotifyClientTerminationRequest::default();
+    let _: NotifyClientTerminationResponse = grpc.call("NotifyClientTermination", goodbye).await;
+    rig.until_in_use(Connections, 0.0).await;
+    assert_eq!(late.call(send("T", 1)).await.code, SUCCESS);
+    assert_eq!(grpc_send(&late_grpc, 1).await, grpc_code::OK);
+    rig.broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_super_users_change_a_quota_and_other_changes_keep_it() {
+    let rig = QuotaFixture::start().await;
+    let noisy = admin(&rig.broker, "noisy", PASSWORD);
+    let (own, at) = &noisy;
+    let code = |result: admin::Result<()>| result.unwrap_err().code().unwrap();
+    for name in ["noisy", "T"] {
+        rig.limit(name, &[(BytesIn, 1)]).await;
+        for other in [&[][..], &[(BytesIn, 2)]] {
+            assert_eq!(code(set_quota(&noisy, name, other).await), NO_PERMISSION);
+        }
+    }
+    assert_eq!(code(own.delete_user(at, "noisy").await), NO_PERMISSION);
+    assert_eq!(
+        code(own.delete_topic_in_broker(at, "T").await),
+        NO_PERMISSION
+    );
+
+    // What was used stays, too.
+    let (noisy, quiet) = (rig.remoting("noisy"), rig.remoting("quiet"));
+    assert_eq!(noisy.call(send("T", 100)).await.code, SUCCESS);
+    assert_eq!(noisy.call(create("T")).await.code, SUCCESS);
+    own.update_user(at, &user("noisy", "new")).await.unwrap();
+    let noisy = client(&rig.broker, "noisy", "new");
+    assert_eq!(noisy.call(send("U", 1)).await.code, SYSTEM_BUSY);
+    assert_eq!(quiet.call(send("T", 1)).await.code, SYSTEM_BUSY);
+
+    // A new broker group gets the quotas with its topics and users.
+    let directory = tempfile::tempdir().unwrap();
+    let new = start_broker(secured(small_config(directory.path()))).await;
+    let (root, to) = admin(&new, "root", "first");
+    root.copy_missing_users(at, &to).await.unwrap();
+    for _ in 0..2 {
+        let topics = BTreeSet::from(["T".to_owned()]);
+        root.copy_topics(at, &to, &topics).await.unwrap();
+    }
+    assert!(has_both_quotas(&new));
+    new.shutdown().await;
+
+    root.delete_topic_in_broker(at, "T").await.unwrap();
+    assert_eq!(quiet.call(create("T")).await.code, SUCCESS);
+    assert_eq!(quiet.call(send("T", 1)).await.code, SUCCESS);
+    rig.broker.shutdown().await;
+}
+
+fn has_both_quotas(broker: &Broker) -> bool {
+    let metrics = broker.metrics();
+    let has = |name| metric(&metrics, "rocketmq_quota_limit", &[name]) == Some(1.0);
+    has("name=\"noisy\"") && has("name=\"T\"")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path();
+    let first = start_broker(secured(master(dir, "ASYNC_MASTER"))).await;
+    populate(&first).await;
+    let root = admin(&first, "root", "first");
+    set_quota(&root, "noisy", &[(BytesIn, 1)]).await.unwrap();
+    set_quota(&root, "T", &[(BytesOut, 1)]).await.unwrap();
+    // Each of these messages is worth hours of the quota.
+    let limits_sends = async |broker: &Broker| {
+        let noisy = client(broker, "noisy", PASSWORD);
+        assert_eq!(noisy.call(send("T", 10_000)).await.code, SUCCESS);
+        assert_eq!(noisy.call(send("T", 10_000)).await.code, SYSTEM_BUSY);
+    };
+    let limits_pulls = async |broker: &Broker| {
+        let quiet = client(broker, "quiet", PASSWORD);
+        assert_eq!(quiet.call(pull(0, 0)).await.code, SUCCESS);
+        let refused = quiet.call(pull(0, 0)).await.remark.unwrap();
+        assert!(refused.starts_with("[QUOTA]"), "{refused}");
+    };
+    limits_sends(&first).await;
+    limits_pulls(&first).await;
+    let second = start_broker(BrokerConfig {
+        slave_read_enable: true,
+        ..secured(slave(dir, 1))
+    })
+    .await;
+    points_at(&second, &first);
+    eventually("the slave has everything", async || {
+        let has_group = second.state.metadata.groups.find("g").is_some();
+        has_slave(&first) && has_both_quotas(&second) && has_group
+    })
+    .await;
+    limits_pulls(&second).await;
+    second.shutdown().await;
+    first.shutdown().await;
+    for store in ["master", "slave1"] {
+        let broker = start_broker(secured(config(&dir.join(store)))).await;
+        limits_sends(&broker).await;
+        limits_pulls(&broker).await;
+        broker.shutdown().await;
+    }
+}
