@@ -198,6 +198,8 @@ impl Authorizer {
 pub(crate) enum ClientProtocol {
     Remoting,
     Grpc,
+    /// From another broker, which has got it over either.
+    Forwarded,
 }
 
 /// Who a request says that it comes from.
@@ -477,7 +479,7 @@ impl Principal {
         let user = user.filter(|name| !name.is_empty());
         Ok(identity
             .authorizer
-            .principal(identity.protocol, address, user))
+            .principal(ClientProtocol::Forwarded, address, user))
     }
 }
 

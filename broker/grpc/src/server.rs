@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::service::{GrpcCallContext, MessagingService};
+use crate::wakeup::poll_until_idle;
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
@@ -153,17 +154,18 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     tokio::pin!(stopped);
     let (mut is_known, mut is_stopped) = (false, false);
     let mut calls = FuturesUnordered::new();
-    let ended = std::future::poll_fn(|cx| {
+    let ended = poll_until_idle(|cx| {
         let asks = !is_known || end.has_come.load(Ordering::Acquire);
         is_known = true;
         if asks && !is_stopped && stopped.as_mut().poll(cx).is_ready() {
             is_stopped = true;
             connection.as_mut().graceful_shutdown();
         }
+        // The calls that waited come first, so that the connection finds their responses.
+        while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         let ended = connection.as_mut().poll(cx);
-        if ended.is_pending() {
+        if ended.is_pending() && !begun.0.lock().is_empty() {
             calls.extend(begun.0.lock().drain(..));
-            // A response wakes the connection, which sends it.
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         }
         ended

@@ -29,6 +29,8 @@ use tonic_prost::ProstCodec;
 
 use crate::accounts;
 
+mod shared_service;
+
 #[derive(Clone)]
 struct Http2Channel(SendRequest<Body>);
 

@@ -69,8 +69,10 @@ pub enum BenchWorkloadKind {
 pub struct BenchWorkload {
     pub kind: BenchWorkloadKind,
     pub broker: SocketAddr,
-    /// Clients send or pop with gRPC, at this address. They acknowledge popped messages together.
+    /// Clients send or pop with gRPC, at this address.
     pub grpc: Option<SocketAddr>,
+    /// How many popped messages one gRPC call acknowledges. Stock clients make a call for each.
+    pub acks_per_call: usize,
     pub connections: usize,
     pub window: usize,
     pub topic: String,
@@ -106,6 +108,7 @@ impl BenchWorkload {
             kind: BenchWorkloadKind::Send { body_size: 1024 },
             broker,
             grpc: None,
+            acks_per_call: 32,
             connections,
             window,
             topic: "RocketctlBench".into(),

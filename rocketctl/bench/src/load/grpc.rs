@@ -44,7 +44,7 @@ struct SharedGrpcBenchState {
 #[derive(Clone, Copy)]
 enum GrpcWorkload {
     Send { body_size: usize },
-    Receive { count: u32 },
+    Receive { count: u32, acks_per_call: usize },
 }
 
 pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadReport> {
@@ -53,7 +53,10 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
         BenchWorkloadKind::Pop {
             count,
             acknowledge: true,
-        } => GrpcWorkload::Receive { count },
+        } => GrpcWorkload::Receive {
+            count,
+            acks_per_call: load.acks_per_call,
+        },
         _ => bail!("the clients for gRPC only send, or pop and acknowledge"),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -128,7 +131,10 @@ impl GrpcBenchWorker {
             let began = Instant::now();
             let done = match call {
                 GrpcWorkload::Send { .. } => self.send(number, &body).await,
-                GrpcWorkload::Receive { count } => self.receive(count).await,
+                GrpcWorkload::Receive {
+                    count,
+                    acks_per_call,
+                } => self.receive(count, acks_per_call).await,
             };
             number += self.step;
             // Without its connection, a client would fail again and again without a pause.
@@ -169,8 +175,8 @@ impl GrpcBenchWorker {
         Ok(1)
     }
 
-    /// Receives messages and acknowledges them together.
-    async fn receive(&self, count: u32) -> Result<u64> {
+    /// Receives messages and acknowledges them, with all calls in flight at once.
+    async fn receive(&self, count: u32, acks_per_call: usize) -> Result<u64> {
         let request = ReceiveMessageRequest {
             group: Some(Resource::named(&self.group)),
             message_queue: Some(MessageQueue {
@@ -204,18 +210,26 @@ impl GrpcBenchWorker {
                 lite_topic: None,
             })
         });
+        let entries: Vec<AckMessageEntry> = entries.collect();
+        let calls = entries
+            .chunks(acks_per_call)
+            .map(|some| self.acknowledge(some));
+        futures::future::try_join_all(calls).await?;
+        Ok(entries.len() as u64)
+    }
+
+    async fn acknowledge(&self, entries: &[AckMessageEntry]) -> Result<()> {
         let request = AckMessageRequest {
             group: Some(Resource::named(&self.group)),
             topic: Some(Resource::named(&self.topic)),
-            entries: entries.collect(),
+            entries: entries.to_vec(),
         };
         let responses: Vec<AckMessageResponse> = self.client.call("AckMessage", &request).await?;
         checked(
             responses
                 .first()
                 .and_then(|response| response.status.as_ref()),
-        )?;
-        Ok(request.entries.len() as u64)
+        )
     }
 }
 

@@ -491,7 +491,7 @@ impl BenchContext<'_> {
         servers::start_under(
             wrap,
             BrokerImplementation::Ours,
-            BenchDeploymentMode::Alone,
+            BenchDeploymentMode::Grpc,
             &dir,
             &self.cache,
             extra,

@@ -1,6 +1,7 @@
 //! Counts instructions and system calls of messages. Unlike times, these counts are nearly the same
 //! on a busy machine, so they can be checked in CI.
 
+use std::cell::Cell;
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -41,6 +42,12 @@ pub(super) enum PerMessageCostMetric {
     Filter,
     /// How many per cent more instructions a send needs while 10,000 pulls wait at other queues.
     Waiting,
+    /// User instructions of a gRPC send.
+    GrpcSend,
+    /// User instructions of a message that is received and acknowledged with gRPC, 32 a call.
+    GrpcReceive,
+    /// The same with one call for each acknowledgement, as stock clients do.
+    GrpcAck,
     /// System calls of a send.
     Calls,
     /// Wake-ups of another thread for each send of a single connection.
@@ -56,6 +63,9 @@ impl PerMessageCostMetric {
             Self::PullFromFile => 2_600.0,
             Self::Filter => 1_200.0,
             Self::Waiting => 5.0,
+            Self::GrpcSend => 99_000.0,
+            Self::GrpcReceive => 99_000.0,
+            Self::GrpcAck => 99_000.0,
             Self::Calls => 4.0,
             // None but for the threads that look around now and then.
             Self::HandOffs => 0.02,
@@ -73,6 +83,11 @@ impl PerMessageCostMetric {
                 "user instructions per message that an SQL92 filter looks at (callgrind)"
             }
             Self::Waiting => "% more instructions per send while 10,000 pulls wait (callgrind)",
+            Self::GrpcSend => "user instructions per gRPC send, 64x1, 1 KiB (callgrind)",
+            Self::GrpcReceive => {
+                "user instructions per gRPC message received and acknowledged, 32 a call (callgrind)"
+            }
+            Self::GrpcAck => "the same with one call for each acknowledgement (callgrind)",
             Self::Calls => "system calls per send, 64x1 (strace)",
             Self::HandOffs => "thread hand-offs per send, 1x1 (futex calls)",
         }
@@ -92,6 +107,9 @@ impl PerMessageCostMetric {
             }
             Self::Pull => instructions(CONF, fill, measured_pulls),
             Self::PullFromFile => instructions(SMALL_MEMORY, fill, measured_pulls),
+            Self::GrpcSend => instructions(CONF, warm, measured_grpc_sends),
+            Self::GrpcReceive => instructions(CONF, fill, |servers| measured_receives(servers, 32)),
+            Self::GrpcAck => instructions(CONF, fill, |servers| measured_receives(servers, 1)),
             Self::Calls => Ok(traced(bench, 64)?.0),
             Self::HandOffs => Ok(traced(bench, 1)?.1),
         }
@@ -119,6 +137,8 @@ const TRIES: usize = 3;
 const TO_PULL: u64 = 8_000;
 /// Fewer messages would say more about the beginning than about a message.
 const MEASURED: u64 = 10_000;
+/// The same for gRPC, which takes several times as long.
+const MEASURED_CALLS: u64 = 3_000;
 /// How long a tracer may take to write its result.
 const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a broker may take for [`MEASURED`] messages while its instructions are counted.
@@ -162,10 +182,15 @@ fn at_least(messages: u64, load: impl Fn() -> Result<u64>) -> Result<u64> {
 }
 
 fn sends(servers: &BenchCluster, connections: usize, seconds: f64) -> Result<u64> {
-    let report = load::run(&BenchWorkload {
-        duration: Duration::from_secs_f64(seconds),
-        ..BenchWorkload::sends(servers.broker, connections, 1)
-    })?;
+    messages_of(
+        BenchWorkload::sends(servers.broker, connections, 1),
+        seconds,
+    )
+}
+
+fn messages_of(load: BenchWorkload, seconds: f64) -> Result<u64> {
+    let duration = Duration::from_secs_f64(seconds);
+    let report = load::run(&BenchWorkload { duration, ..load })?;
     ensure!(report.failures == 0, "refused: {:?}", report.first_failure);
     Ok(report.messages)
 }
@@ -203,13 +228,35 @@ fn fill_filtered(servers: &BenchCluster) -> Result<Option<TcpStream>> {
 }
 
 fn pulls(load: BenchWorkload, seconds: f64) -> Result<u64> {
-    let report = load::run(&BenchWorkload {
-        kind: BenchWorkloadKind::Pull { count: 32 },
-        duration: Duration::from_secs_f64(seconds),
-        ..load
-    })?;
-    ensure!(report.failures == 0, "refused: {:?}", report.first_failure);
-    Ok(report.messages)
+    let kind = BenchWorkloadKind::Pull { count: 32 };
+    messages_of(BenchWorkload { kind, ..load }, seconds)
+}
+
+fn measured_grpc_sends(servers: &BenchCluster) -> Result<u64> {
+    let load = BenchWorkload {
+        grpc: Some(servers.grpc()),
+        ..BenchWorkload::sends(servers.broker, 64, 1)
+    };
+    at_least(MEASURED_CALLS, || messages_of(load.clone(), 6.0))
+}
+
+/// Each round has a group of its own, which reads the same messages from the beginning.
+fn measured_receives(servers: &BenchCluster, acks_per_call: usize) -> Result<u64> {
+    let round = Cell::new(0);
+    at_least(MEASURED_CALLS, || {
+        let load = BenchWorkload {
+            kind: BenchWorkloadKind::Pop {
+                count: 32,
+                acknowledge: true,
+            },
+            grpc: Some(servers.grpc()),
+            acks_per_call,
+            group: format!("bench-{}", round.replace(round.get() + 1)),
+            ..BenchWorkload::sends(servers.broker, 4, 1)
+        };
+        scenarios::make_group(servers, &load.group, &load.topic)?;
+        messages_of(load, 3.0)
+    })
 }
 
 fn measured_pulls(servers: &BenchCluster) -> Result<u64> {

@@ -395,17 +395,7 @@ fn popping(
         sides,
         &|servers| {
             run.set(run.get() + 1);
-            let group = group();
-            with_admin(servers, async |admin, broker| {
-                let config = SubscriptionGroupConfig::new(&group);
-                let made = admin.create_subscription_group(broker, &config).await;
-                made.context("creating a group")?;
-                for queue in 0..4 {
-                    let begin = admin.update_consumer_offset(broker, &group, POPPED, queue, 0);
-                    begin.await.context("committing an offset")?;
-                }
-                Ok(())
-            })
+            make_group(servers, &group(), POPPED)
         },
         &|servers| BenchWorkload {
             kind: BenchWorkloadKind::Pop {
@@ -419,6 +409,20 @@ fn popping(
         },
         measures,
     )
+}
+
+/// Creates a group that reads the four queues of a topic from their beginning.
+pub(super) fn make_group(servers: &BenchCluster, group: &str, topic: &str) -> Result<()> {
+    with_admin(servers, async |admin, broker| {
+        let config = SubscriptionGroupConfig::new(group);
+        let made = admin.create_subscription_group(broker, &config).await;
+        made.context("creating a group")?;
+        for queue in 0..4 {
+            let begin = admin.update_consumer_offset(broker, group, topic, queue, 0);
+            begin.await.context("committing an offset")?;
+        }
+        Ok(())
+    })
 }
 
 /// The row `leases`.
