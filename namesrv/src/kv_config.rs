@@ -9,6 +9,12 @@ use std::path::{Path, PathBuf};
 use protocol::json;
 use serde::{Deserialize, Serialize};
 
+/// Limit of all tables together. Each change writes all of them, and a namespace must fit into one
+/// frame.
+const MAX_BYTES: usize = 8 << 20;
+/// What an entry takes besides its texts.
+const ENTRY_BYTES: usize = 64;
+
 pub type KvNamespace = BTreeMap<String, String>;
 
 /// The file as upstream writes it.
@@ -21,6 +27,8 @@ struct KvConfigFile {
 
 #[derive(Debug, thiserror::Error)]
 pub enum KvConfigError {
+    #[error("the KV tables may have {MAX_BYTES} bytes: delete entries first")]
+    Full,
     #[error("cannot read {path}: {source}")]
     Unreadable {
         path: PathBuf,
@@ -36,6 +44,13 @@ pub enum KvConfigError {
         path: PathBuf,
         source: std::io::Error,
     },
+}
+
+fn size(tables: &BTreeMap<String, KvNamespace>) -> usize {
+    let entries = tables.values().flatten();
+    let entries = entries.map(|(key, value)| key.len() + value.len());
+    let texts = entries.chain(tables.keys().map(String::len));
+    texts.map(|bytes| ENTRY_BYTES + bytes).sum()
 }
 
 /// The tables; the owner adds a lock. `put` and `delete` write the file before they return.
@@ -84,6 +99,9 @@ impl KvConfigManager {
         next.entry(namespace.to_owned())
             .or_default()
             .insert(key.to_owned(), value.to_owned());
+        if size(&next) > MAX_BYTES.max(size(&self.tables)) {
+            return Err(KvConfigError::Full);
+        }
         self.replace(next)
     }
 
@@ -94,6 +112,10 @@ impl KvConfigManager {
         let mut next = self.tables.clone();
         if let Some(table) = next.get_mut(namespace) {
             table.remove(key);
+        }
+        // As in upstream, a namespace outlives its last entry, but not if room is short.
+        if size(&next) > MAX_BYTES / 2 {
+            next.retain(|_, table| !table.is_empty());
         }
         self.replace(next)
     }
@@ -162,6 +184,18 @@ mod tests {
         std::fs::write(&path, "{configTable:{'ns':{\"k\":5,}}}").unwrap();
         let kv = KvConfigManager::load(&path).unwrap();
         assert_eq!(kv.get("ns", "k"), Some("5"));
+    }
+
+    #[test]
+    fn full_tables_do_not_grow() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut kv = KvConfigManager::load(&directory.path().join("kvConfig.json")).unwrap();
+        let half = "v".repeat(MAX_BYTES / 2);
+        kv.put("ns", "a", &half).unwrap();
+        assert!(matches!(kv.put("ns", "b", &half), Err(KvConfigError::Full)));
+        assert_eq!(kv.get("ns", "b"), None);
+        kv.delete("ns", "a").unwrap();
+        kv.put("ns", "b", &half).unwrap();
     }
 
     #[test]

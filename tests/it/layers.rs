@@ -17,7 +17,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("remoting", "config memory protocol"),
     ("admin", "config protocol remoting"),
     ("namesrv", "config memory protocol remoting"),
-    ("grpc", ""),
+    ("grpc", "memory"),
     ("store", ""),
     ("broker-raft", ""),
     (

@@ -15,7 +15,9 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
-use crate::client::{ClientConnectionTable, ConsumerManager, ProducerManager, TopicRouteCache};
+use crate::client::{
+    ClientConnectionTable, ConsumerManager, ProducerManager, RegistrationLedger, TopicRouteCache,
+};
 use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
@@ -140,6 +142,8 @@ pub struct ClientManagers {
     pub producers: ProducerManager,
     /// Connections that have sent a heartbeat.
     pub connections: ClientConnectionTable,
+    /// Limits what the tables of consumers and producers hold.
+    pub registrations: RegistrationLedger,
     /// Locks of ordered consumers.
     pub locks: RebalanceLockManager,
 }

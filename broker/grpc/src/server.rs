@@ -14,12 +14,13 @@ use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use memory::{ConnectionTaskSet, MemoryBudget};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, ConnectionBudget};
 use crate::service::{GrpcCallContext, MessagingService};
 use crate::wakeup::poll_until_idle;
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
@@ -28,18 +29,16 @@ const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
 /// not help.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Bytes that a client may send before they are read: for one request, and for all of a connection.
-const REQUEST_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 4 << 20;
 /// An idle connection is asked for a sign of life after this time, and must answer within the
 /// second.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits of a server.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct GrpcServerLimits {
-    /// Open connections; further ones are closed at once.
+    /// Open connections; a further one replaces the oldest without an authenticated call, or is
+    /// closed at once.
     pub connections: usize,
     /// Requests of a connection at the same time; others wait.
     pub requests: u32,
@@ -47,6 +46,8 @@ pub struct GrpcServerLimits {
     pub request_bytes: usize,
     /// How long requests may go on after a shutdown was requested.
     pub linger: Duration,
+    /// Memory for requests and unsent responses.
+    pub memory: MemoryBudget,
 }
 
 /// Serves connections until `stop` is cancelled. `accept` may encrypt a new connection, or refuse
@@ -63,7 +64,7 @@ pub async fn serve<S, A, F, IO>(
     F: Future<Output = Option<IO>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let mut connections = JoinSet::new();
+    let mut connections = ConnectionTaskSet::new(limits.connections);
     let end = ShutdownSignal::default();
     loop {
         let accepted = tokio::select! {
@@ -72,22 +73,32 @@ pub async fn serve<S, A, F, IO>(
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
-            Ok((stream, peer)) if connections.len() < limits.connections => {
+            Ok((stream, peer)) => {
                 let _ = stream.set_nodelay(true);
                 let (service, end) = (Arc::clone(&service), end.clone());
                 let accepted = accept(stream);
-                connections.spawn(async move {
+                let budget = Arc::new(ConnectionBudget::new(
+                    limits.memory.clone(),
+                    limits.request_bytes,
+                ));
+                let (known, requests) = (Arc::downgrade(&budget), limits.requests);
+                let is_identified = move || {
+                    known
+                        .upgrade()
+                        .is_some_and(|known| known.is_identified.load(Ordering::Relaxed))
+                };
+                let task = async move {
                     let accepted = tokio::select! {
                         () = end.token.cancelled() => return,
                         accepted = tokio::time::timeout(KEEP_ALIVE, accepted) => accepted,
                     };
                     if let Ok(Some(stream)) = accepted {
-                        connection(stream, peer, limits, service, end).await;
+                        connection(stream, peer, requests, budget, service, end).await;
                     }
-                });
-            }
-            Ok((_, peer)) => {
-                tracing::warn!(%peer, "closed a gRPC connection, because there are too many")
+                };
+                if !connections.spawn(is_identified, task) {
+                    tracing::warn!(%peer, "closed a gRPC connection, because there are too many");
+                }
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a gRPC connection");
@@ -124,18 +135,20 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineGrpcCallExec
 async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: IO,
     peer: SocketAddr,
-    limits: GrpcServerLimits,
+    requests: u32,
+    budget: Arc<ConnectionBudget>,
     service: Arc<S>,
     end: ShutdownSignal,
 ) {
     let shared_peer = Arc::new(peer);
+    let shared_budget = Arc::clone(&budget);
     let response = service_fn(move |request| {
+        let budget = Arc::clone(&shared_budget);
         let (service, peer) = (Arc::clone(&service), Arc::clone(&shared_peer));
         async move {
-            let response = handle_call(service, peer, limits, request).await;
-            Ok::<_, Infallible>(
-                response.unwrap_or_else(|failure| GrpcResponseBody::failed(&failure)),
-            )
+            let response = handle_call(service, peer, &budget, request).await;
+            let response = response.unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
+            Ok::<_, Infallible>(response.map(|body| budget.count(body.may_be_long(), body)))
         }
     });
     let begun = InlineGrpcCallExecutor::default();
@@ -143,8 +156,8 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     builder
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .max_concurrent_streams(limits.requests)
-        .initial_stream_window_size(REQUEST_WINDOW)
+        .max_concurrent_streams(requests)
+        .initial_stream_window_size(CALL_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
@@ -153,7 +166,7 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     let stopped = end.token.cancelled();
     tokio::pin!(stopped);
     let (mut is_known, mut is_stopped) = (false, false);
-    let mut calls = FuturesUnordered::new();
+    let (mut calls, mut review) = (FuturesUnordered::new(), None);
     let ended = poll_until_idle(|cx| {
         let asks = !is_known || end.has_come.load(Ordering::Acquire);
         is_known = true;
@@ -168,6 +181,10 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
             calls.extend(begun.0.lock().drain(..));
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         }
+        if ended.is_pending() && budget.poll_stalled(cx, &mut review).is_ready() {
+            tracing::debug!(%peer, "closed a gRPC connection that does not take its responses");
+            return Poll::Ready(Ok(()));
+        }
         ended
     });
     let ended = ended.await;
@@ -180,11 +197,12 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
 async fn handle_call<S: MessagingService>(
     service: Arc<S>,
     peer: Arc<SocketAddr>,
-    limits: GrpcServerLimits,
+    budget: &Arc<ConnectionBudget>,
     request: hyper::Request<Incoming>,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();
-    let messages = GrpcRequestStream::new(body, limits.request_bytes);
+    // It keeps the memory of its message until the call ends.
+    let mut messages = GrpcRequestStream::new(body, Arc::clone(budget));
     let path = head.uri.path();
     let method = path.strip_prefix(SERVICE).unwrap_or_default();
     let from = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
@@ -197,6 +215,7 @@ async fn handle_call<S: MessagingService>(
             return Ok(GrpcResponseBody::status(status));
         }
     };
+    budget.is_identified.store(true, Ordering::Relaxed);
     /// One row for each method with one response. All but the most frequent are boxed, because each
     /// call allocates and moves the state of the largest.
     macro_rules! serve {

@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -12,8 +13,10 @@ use futures::{Stream, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use memory::{MemoryReservation, SMALL_BYTES, StallDetector};
 use prost::Message;
 
+use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 
 /// Commands for a client.
@@ -76,45 +79,91 @@ pub struct GrpcRequestStream {
     body: Incoming,
     /// What has arrived and was not taken.
     buffer: BytesMut,
-    /// Limit for one message.
-    most: usize,
+    budget: Arc<ConnectionBudget>,
+    /// For the last message, if it did not arrive in one piece.
+    memory: Option<MemoryReservation>,
 }
 
 impl GrpcRequestStream {
-    pub(crate) fn new(body: Incoming, most: usize) -> Self {
+    pub(crate) fn new(body: Incoming, budget: Arc<ConnectionBudget>) -> Self {
         Self {
             body,
             buffer: BytesMut::new(),
-            most,
+            budget,
+            memory: None,
         }
     }
 
-    /// The next message; `None` at the end of the request.
+    /// The next message; `None` at the end of the request. The message before it no longer counts
+    /// in the memory budget.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, GrpcError> {
+        self.memory = None;
         loop {
-            if let Some(message) = take(&mut self.buffer, self.most)? {
+            if let Some(message) = take(&mut self.buffer, self.budget.request_bytes)? {
+                if self.memory.is_some() {
+                    // The buffer would keep the message's allocation.
+                    self.buffer = BytesMut::from(&self.buffer[..]);
+                }
                 let message = M::decode(message);
                 return message
                     .map(Some)
                     .map_err(|error| GrpcError::internal(error.to_string()));
             }
-            match self.body.frame().await {
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        self.buffer.extend_from_slice(&data);
-                    }
-                }
-                Some(Err(error)) => return Err(GrpcError::internal(error.to_string())),
-                None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(GrpcError::internal("the request ends within a message")),
+            if let Some([_, length @ ..]) = self.buffer.first_chunk::<PREFIX>() {
+                let length = PREFIX + u32::from_be_bytes(*length) as usize;
+                Box::pin(self.read_message(length)).await?;
+            } else if !self.read().await? {
+                return Ok(None);
             }
         }
     }
 
+    /// Appends a frame to the buffer. Returns false at the end of the request.
+    async fn read(&mut self) -> Result<bool, GrpcError> {
+        match self.body.frame().await {
+            Some(Ok(frame)) => {
+                if let Some(data) = frame.data_ref() {
+                    self.buffer.extend_from_slice(data);
+                }
+                Ok(true)
+            }
+            Some(Err(error)) => Err(GrpcError::internal(error.to_string())),
+            None if self.buffer.is_empty() => Ok(false),
+            None => Err(GrpcError::internal("the request ends within a message")),
+        }
+    }
+
+    /// Gets memory for the message that has begun, and reads until the buffer has `length` bytes.
+    async fn read_message(&mut self, length: usize) -> Result<(), GrpcError> {
+        let no_memory = || GrpcError::resource_exhausted("no memory for this request now");
+        let Some(memory) = self.budget.reserve_request(length).await else {
+            self.discard().await;
+            return Err(no_memory());
+        };
+        self.buffer.reserve(length - self.buffer.len());
+        let mut progress = StallDetector::default();
+        while self.buffer.len() < length {
+            let before = self.buffer.len();
+            if let Ok(read) = tokio::time::timeout(REVIEW_INTERVAL, self.read()).await {
+                read?;
+            }
+            progress.transferred(self.buffer.len() - before);
+            let is_waiting = self.buffer.len() < length;
+            if progress.is_stalled(is_waiting, tokio::time::Instant::now())
+                && memory.pool().is_exhausted()
+            {
+                memory.pool().count_eviction();
+                return Err(no_memory());
+            }
+        }
+        self.memory = Some(memory);
+        Ok(())
+    }
+
     /// Reads the request without keeping it. Some clients would take a response that comes before
     /// its end for a failure of the connection.
-    pub(crate) async fn discard(mut self) {
-        let mut left = self.most;
+    pub(crate) async fn discard(&mut self) {
+        let mut left = self.budget.request_bytes;
         while let Some(Ok(frame)) = self.body.frame().await
             && let Some(rest) = left.checked_sub(frame.data_ref().map_or(0, Bytes::len))
         {
@@ -123,13 +172,15 @@ impl GrpcRequestStream {
     }
 
     /// The message of a request that has exactly one.
-    pub(crate) async fn single<M: Message + Default>(mut self) -> Result<M, GrpcError> {
+    pub(crate) async fn single<M: Message + Default>(&mut self) -> Result<M, GrpcError> {
         let message = self.next().await?;
         let message = message.ok_or_else(|| GrpcError::internal("the request has no message"))?;
-        match self.next::<M>().await? {
-            None => Ok(message),
-            Some(_) => Err(GrpcError::internal("the request has several messages")),
+        while self.buffer.is_empty() {
+            if !self.read().await? {
+                return Ok(message);
+            }
         }
+        Err(GrpcError::internal("the request has several messages"))
     }
 }
 
@@ -222,6 +273,15 @@ impl GrpcResponseBody {
         let mut response = Self::Ended.response();
         failure.write(response.headers_mut());
         response
+    }
+
+    /// Whether it belongs in the memory budget.
+    pub(crate) fn may_be_long(&self) -> bool {
+        match self {
+            Self::Single(Some(message)) => message.len() > SMALL_BYTES,
+            Self::Chunks(_) => true,
+            Self::Single(None) | Self::Commands(_) | Self::Ended => false,
+        }
     }
 
     fn response(self) -> GrpcHttpResponse {

@@ -21,8 +21,8 @@ use super::messages::{self, BORN_HOST, PRIORITY, RESERVED, TRACE_CONTEXT, Transa
 use crate::messaging::pop::{PopResult, ValidatedPopRequest};
 use crate::messaging::pop_request;
 
-/// Limit of a decompressed body. No client sends a longer one.
-const MAX_BODY: u64 = 64 << 20;
+/// Limit of a decompressed body: that of a frame, and four times what clients send by default.
+const MAX_BODY: u64 = 16 << 20;
 /// About how much longer a message is in a response than in the log.
 const BYTES_ADDED_TO_RECORD: usize = 128;
 

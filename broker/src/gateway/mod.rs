@@ -131,6 +131,7 @@ pub(crate) async fn serve(
         requests: MAX_CONCURRENT_CALLS,
         request_bytes: REQUEST_BYTES,
         linger: LINGER,
+        memory: gateway.broker.node.memory.clone(),
     };
     let tls = Arc::clone(&gateway.broker.node.tls);
     let accept = move |stream| {

@@ -339,7 +339,7 @@ impl GrpcSession {
                 .clients
                 .connections
                 .insert_session(self.id, session);
-            client_manage::register(&self.broker, &heartbeat, &info);
+            client_manage::register(&self.broker, &heartbeat, &info)?;
         }
         Ok(())
     }

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
-use remoting::listen::{ConnectionTaskSet, canonical};
+use memory::ConnectionTaskSet;
+use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};

@@ -33,7 +33,7 @@ use super::group_commit::DurabilityTarget;
 use super::inner::{append, own_topic, queue_of};
 use super::put::busy;
 use super::revive::PopRedelivery;
-use super::{leases, quotas};
+use super::{leases, pull, quotas};
 use crate::request_error::RequestError;
 
 /// Most bytes of messages in one response. A single message may be longer.
@@ -465,11 +465,15 @@ fn attempt_with_disk(
         again = hand.read_again(&name, queue_id.id, messages);
     } else {
         let mut records = BytesMut::new();
+        let needed = pull::bytes_to_reserve(broker, &hand.request(&name, queue_id, from));
+        if let Some(bytes) = needed.filter(|bytes| !hand.reserve(*bytes)) {
+            return PopAttemptOutcome::Memory(bytes);
+        }
         let request = hand.request(&name, queue_id, from);
         result = Some(broker.store.get_message_cold(&request, &mut records));
         hand.records = records;
     }
-    if !hand.reserve_memory() {
+    if !hand.reserve(hand.records.len()) {
         return PopAttemptOutcome::Memory(hand.records.len());
     }
     let Some(mut book) = consumption.lock() else {
@@ -584,9 +588,9 @@ impl<'a> PopCollector<'a> {
             || self.denied.is_some()
     }
 
-    /// Counts the records in the memory budget. Returns false if it has no room for them.
-    fn reserve_memory(&mut self) -> bool {
-        let (bytes, pool) = (self.records.len(), &self.broker.node.memory.responses);
+    /// Counts so many bytes of records in the memory budget. Returns false if it has no room.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let pool = &self.broker.node.memory.responses;
         bytes <= SMALL_BYTES
             || self
                 .memory
@@ -700,7 +704,7 @@ impl<'a> PopCollector<'a> {
                 self.records.truncate(start);
                 false
             }
-            GetMessageOutcome::Done(_) if !self.reserve_memory() => {
+            GetMessageOutcome::Done(_) if !self.reserve(self.records.len()) => {
                 (self.denied, self.has_more) = (Some(self.records.len()), true);
                 self.records.truncate(start);
                 true

@@ -24,7 +24,9 @@ use protocol::pull::{PullResponse, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
 use remoting::connection::ResponseTurn;
-use store::{GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus};
+use store::{
+    GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter,
+};
 
 use crate::request_error::RequestError;
 
@@ -290,6 +292,27 @@ fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> Get
     request
 }
 
+/// Under pressure: the size of the first message of a read, if that needs a reservation. So it is
+/// not read from disk only to be dropped. With a filter the size is unknown. May read from disk.
+pub(super) fn bytes_to_reserve(
+    broker: &BrokerState,
+    request: &GetMessageRequest<'_>,
+) -> Option<usize> {
+    let is_unfiltered = matches!(request.filter, MessageFilter::All);
+    if !is_unfiltered || !broker.node.memory.responses.is_under_pressure() {
+        return None;
+    }
+    let units =
+        broker
+            .store
+            .query_consume_queue(request.topic, request.queue_id, request.offset, 1);
+    let (phy_offset, size, _) = *units.first()?;
+    let size = usize::try_from(size).ok()?;
+    // A unit that only fills a gap of the queue is longer than any log file.
+    let is_record = phy_offset >= 0 && size as u64 <= broker.store.segment_size();
+    (is_record && size > SMALL_BYTES).then_some(size)
+}
+
 /// `has_waited`: the group was slowed down, and this pull is answered now in any case.
 fn read_from_disk(
     broker: &Arc<BrokerState>,
@@ -311,6 +334,9 @@ fn read_from_disk(
         if !has_waited && exceeds_cold_read_limit(&reader, &job) {
             return throttle(&reader, &waiting, job);
         }
+        if room.is_none() && let Some(bytes) = bytes_to_reserve(&reader, &job.request()) {
+            return wait_for_room(&reader, &waiting, job, bytes);
+        }
         let mut out = BytesMut::new();
         let draft = PullResponseDraft::begin(&mut out, &job);
         let begun = Instant::now();
@@ -320,7 +346,6 @@ let mut result = reader.store.get_message_cold(&request, draft.out);
         reader.node.stats.get_time(took);
         if result.suggest_pulling_from_slave
             && result.count > 0
-            && room.is_none()
             && reader.node.config().cold_data_flow_control_enable
         {
             let clock = &reader.node.clock;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::{AclActionSet, AclResourceType};
-use broker_core::client::ClientChannelInfo;
+use broker_core::client::{ClientChannelInfo, ClientRegistration};
 use broker_core::metadata::topic::perm;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use protocol::{RemotingCommand, request_code};
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::connection::Connection;
 
-use super::handler::{ExtFieldAccess, RequestHandlerResult, body, ok};
+use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok};
 use crate::authorization::{
     AccessControlled, AclResources, Authorized, Principal, joined, resource,
 };
@@ -37,7 +37,7 @@ pub(crate) fn heartbeat(
         last_update: broker.node.clock.monotonic(),
     };
     broker.clients.connections.insert(connection);
-    register(broker, &heartbeat, &info);
+    register(broker, &heartbeat, &info)?;
     ok()
 }
 
@@ -59,21 +59,39 @@ impl AccessControlled for HeartbeatData {
     }
 }
 
-/// Adds a client of either protocol to its groups.
+/// Adds a client of either protocol to its groups. Fails if the tables have no room for one of
+/// them; the others are joined, so that what the client has does not expire.
 pub(crate) fn register(
     broker: &Arc<BrokerState>,
     heartbeat: &Authorized<HeartbeatData>,
     info: &ClientChannelInfo,
-) {
+) -> Result<(), RequestError> {
+    let (ledger, connection) = (&broker.clients.registrations, info.connection);
+    let full = || {
+        let remark = "[OVERLOAD]no room for the groups and subscriptions of this client";
+        RequestError::new(response_code::SYSTEM_BUSY, remark)
+    };
+    let client_id = ClientRegistration::ClientId(info.client_id.to_string());
+    if !ledger.admit(connection, client_id) {
+        return Err(full());
+    }
+    let mut outcome = Ok(());
     for data in &heartbeat.consumer_data_set {
-        register_consumer(broker, data, info.clone());
+        if ledger.admit_consumer(connection, data) {
+            register_consumer(broker, data, info.clone());
+        } else {
+            outcome = Err(full());
+        }
     }
     for data in &heartbeat.producer_data_set {
-        broker
-            .clients
-            .producers
-            .register(&data.group_name, info.clone());
+        let group = &data.group_name;
+        if ledger.admit(connection, ClientRegistration::Producer(group.clone())) {
+            broker.clients.producers.register(group, info.clone());
+        } else {
+            outcome = Err(full());
+        }
     }
+    outcome
 }
 
 fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: ClientChannelInfo) {
@@ -123,6 +141,15 @@ pub(crate) fn unregister_client(
             .unregister(producer_group, connection.id());
     }
     let consumer_group = request.text_or_blank("consumerGroup");
+    for ended in [
+        ClientRegistration::Producer(producer_group.to_owned()),
+        ClientRegistration::Consumer(consumer_group.to_owned()),
+    ] {
+        broker
+            .clients
+            .registrations
+            .release(connection.id(), &ended);
+    }
     if !consumer_group.is_empty()
         && broker
             .clients
@@ -162,6 +189,7 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
     broker.held.wake_pops_of(connection);
     broker.node.connection_closed();
     broker.clients.connections.remove(connection);
+    broker.clients.registrations.connection_closed(connection);
     broker.clients.producers.connection_closed(connection);
     for group in broker.clients.consumers.connection_closed(connection) {
         if notifies(broker, &group) {
@@ -227,7 +255,6 @@ mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
 
     use config::broker::BrokerConfig;
-    use protocol::response_code;
     use remoting::RemotingClient;
     use store::Clock;
 

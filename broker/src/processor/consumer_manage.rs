@@ -138,10 +138,27 @@ pub(crate) fn update_consumer_offset(
             format!("Group {group} not exist!"),
         ));
     }
-    if broker.metadata.topics.get(topic).is_none() {
+    let Some(known) = broker.metadata.topics.get(topic) else {
         return Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("Topic {topic} not exist!"),
+        ));
+    };
+    // A queue that the topic had before it was made smaller keeps its offset.
+    let queues = known
+        .config
+        .read_queue_nums
+        .max(known.config.write_queue_nums);
+    if !(0..queues).contains(&queue_id)
+        && broker
+            .metadata
+            .offsets
+            .query(group, topic, queue_id)
+            .is_none()
+    {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!("the topic {topic} has no queue {queue_id}"),
         ));
     }
     match broker

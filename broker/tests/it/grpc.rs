@@ -815,3 +815,79 @@ async fn tags_are_compared_by_name() {
     );
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_calls_wait_for_the_memory_budget_and_small_ones_do_not() {
+    const CALLS: usize = 12;
+    let (rig, port) = rig(&Arc::default()).await;
+    let client = GrpcTestClient::connect(port, "client").await;
+    let memory = &rig.broker.state.node.memory;
+    let body = "x".repeat(600_000);
+    let send = async |body: &str| {
+        let message = Message {
+            topic: Some(Resource::named("T")),
+            system_properties: Some(SystemProperties {
+                message_id: "01".to_owned(),
+                ..SystemProperties::default()
+            }),
+            body: body.to_owned().into(),
+            ..Message::default()
+        };
+        let messages = vec![message];
+        let response: SendMessageResponse = client
+            .call("SendMessage", SendMessageRequest { messages })
+            .await;
+        assert_eq!(response.status.unwrap().code, code::OK);
+    };
+    send("first").await;
+    assert_eq!(client.receive(poll("G", "T")).await.unwrap().len(), 1);
+
+    // Large reservations may not use the last eighth of a pool.
+    let others = memory.requests.charge(memory.requests.limit() / 8 * 7);
+    let large = futures::future::join_all((0..CALLS).map(|_| send(&body)));
+    tokio::join!(large, async {
+        eventually("all wait", async || memory.requests.waiting() == CALLS).await;
+        send("small").await;
+        assert_eq!(client.receive(poll("G", "T")).await.unwrap().len(), 1);
+        drop(others);
+    });
+
+    let others = memory.responses.charge(memory.responses.limit());
+    let (received, ()) = tokio::join!(client.receive(poll("G", "T")), async {
+        eventually("it waits", async || memory.responses.waiting() == 1).await;
+        drop(others);
+    });
+    assert!(received.unwrap()[0].body == body.as_bytes());
+    let is_free = async || memory.pools().iter().all(|(_, pool)| pool.used() == 0);
+    eventually("all is freed", is_free).await;
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_does_not_read_loses_its_memory_when_others_need_it() {
+    let (rig, port) = rig(&Arc::default()).await;
+    rig.admin.produce("T", 0, &"x".repeat(900_000), "").await;
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let handshake = builder
+        .initial_stream_window_size(1024)
+        .handshake(TokioIo::new(stream));
+    let (sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let client = GrpcTestClient {
+        channel: Http2Channel(sender),
+        ..GrpcTestClient::connect(port, "client").await
+    };
+    let codec = ProstCodec::<ReceiveMessageRequest, ReceiveMessageResponse>::default();
+    let (mut grpc, request) = (client.grpc().await, client.request(poll("G", "T")));
+    let _unread = grpc
+        .server_streaming(request, path("ReceiveMessage"), codec)
+        .await
+        .unwrap();
+    let pool = &rig.broker.state.node.memory.responses;
+    assert!(pool.used() > 900_000);
+    let _others = pool.charge(pool.limit());
+    eventually("its memory is freed", async || pool.used() == pool.limit()).await;
+    assert_eq!(pool.evictions(), 1);
+    rig.stop().await;
+}

@@ -9,6 +9,7 @@ use protocol::{RemotingCommand, request_code as code, response_code};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::admin::support::producer;
 use crate::pops::pop;
 use crate::support::metric;
 
@@ -180,5 +181,41 @@ async fn a_query_by_key_returns_a_limited_number_of_bytes() {
         Some(offsets.collect::<Vec<_>>()).filter(|offsets| offsets.contains(&4))
     });
     assert_eq!(newest.await, [4, 3, 2]);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_add_only_a_limited_amount_to_tables() {
+    let rig = rig().await;
+    let client = rig.client();
+    let heartbeat = async |group: &str| {
+        let body = serde_json::to_vec(&producer("client", group)).unwrap();
+        client.with_body(code::HEART_BEAT, body).await.code
+    };
+    let long = "P".repeat(MESSAGE);
+    assert_eq!(heartbeat(&long).await, response_code::SYSTEM_BUSY);
+    assert!(!rig.broker.state.clients.producers.group_online(&long));
+    assert_eq!(heartbeat("P").await, response_code::SUCCESS);
+
+    rig.admin.create_group("G").await;
+    for (queue, expected) in [
+        ("0", response_code::SUCCESS),
+        ("1", response_code::INVALID_PARAMETER),
+    ] {
+        let fields = [
+            ("consumerGroup", "G"),
+            ("topic", "T"),
+            ("queueId", queue),
+            ("commitOffset", "0"),
+        ];
+        let response = client.call(code::UPDATE_CONSUMER_OFFSET, &fields).await;
+        assert_eq!(response.code, expected, "{queue}");
+    }
+
+    let bits = "/".repeat(10_000);
+    let ack = format!(r#"{{"b":"{bits}","c":"G","q":0,"r":"0","t":"T"}}"#);
+    let batch = format!(r#"{{"acks":[{}]}}"#, [&*ack; 4].join(","));
+    let refused = client.with_body(code::BATCH_ACK_MESSAGE, batch).await;
+    assert_eq!(refused.code, response_code::INVALID_PARAMETER);
     rig.stop().await;
 }

@@ -10,11 +10,13 @@
 
 pub mod allocator;
 pub mod cgroup;
+mod connections;
 mod pool;
 mod shared;
 
 use std::time::Duration;
 
+pub use connections::ConnectionTaskSet;
 pub use pool::{MemoryPool, MemoryReservation};
 pub use shared::SharedBuffers;
 
@@ -43,8 +45,9 @@ pub struct MemoryBudget {
     pub requests: MemoryPool,
     /// Responses that their peers have not taken yet: 3/8.
     pub responses: MemoryPool,
-    /// Requests that arrive from peers that have yet to authenticate: 1/8.
-    pub unauthenticated: MemoryPool,
+    /// What arrives before it is admitted: requests of peers that have yet to authenticate, and the
+    /// beginning of gRPC calls that wait for `requests`: 1/8.
+    pub unadmitted: MemoryPool,
     /// Requests that wait for a thread while `requests` has no room: 1/8. Its second half is only
     /// for administrators and other servers.
     pub reserve: MemoryPool,
@@ -57,7 +60,7 @@ impl MemoryBudget {
         Self {
             requests: eighths(3),
             responses: eighths(3),
-            unauthenticated: eighths(1),
+            unadmitted: eighths(1),
             reserve: eighths(1),
         }
     }
@@ -78,7 +81,7 @@ impl MemoryBudget {
         [
             ("requests", &self.requests),
             ("responses", &self.responses),
-            ("unauthenticated", &self.unauthenticated),
+            ("unadmitted", &self.unadmitted),
             ("reserve", &self.reserve),
         ]
     }

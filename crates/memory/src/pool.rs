@@ -16,6 +16,9 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::LARGE_BYTES;
 
+/// By this much one reservation can exceed the limit: the longest frame of the protocol.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
+
 /// A part of the [`crate::MemoryBudget`]. Clones share it. All sizes are in bytes.
 #[derive(Clone, Debug)]
 pub struct MemoryPool(Arc<MemoryPoolState>);
@@ -90,6 +93,12 @@ impl MemoryPool {
     /// Whether those that hold memory keep others from working.
     pub fn is_exhausted(&self) -> bool {
         self.used() >= self.limit() || self.waiting() > 0
+    }
+
+    /// Whether so much is charged beyond the limit that even work which cannot reserve its memory
+    /// must pause. Reservations and one copy of each do not get this far.
+    pub fn is_overdrawn(&self) -> bool {
+        self.used() / 2 > self.limit() + MAX_MESSAGE_BYTES
     }
 
     /// Counts memory that is in use already, even beyond the limit.

@@ -561,9 +561,8 @@ pub struct RegisterBrokerBody {
     pub topic_config_serialize_wrapper: TopicConfigSerializeWrapper,
 }
 
-/// Limit of a registration body after decompression; it protects against bodies that grow
-/// enormously. A body of 16 MiB that was compressed to a tenth is still accepted.
-const MAX_INFLATED_REGISTRATION: u64 = 256 * 1024 * 1024;
+/// Limit of a registration body after decompression. It is enough for about 400,000 topics.
+const MAX_INFLATED_REGISTRATION: usize = 32 * 1024 * 1024;
 
 /// Since this version of the sender, the body is a [`RegisterBrokerBody`] and not only the wrapper
 /// of topics.
@@ -590,11 +589,16 @@ impl RegisterBrokerBody {
         }
         let mut inflated = Vec::new();
         flate2::read::ZlibDecoder::new(body)
-            .take(MAX_INFLATED_REGISTRATION)
+            .take(MAX_INFLATED_REGISTRATION as u64 + 1)
             .read_to_end(&mut inflated)
             .map_err(|error| {
                 json::JsonError::Body(format!("registration cannot be inflated: {error}"))
             })?;
+        if inflated.len() > MAX_INFLATED_REGISTRATION {
+            return Err(json::JsonError::Body(format!(
+                "a registration may have {MAX_INFLATED_REGISTRATION} bytes after decompression: set enableSplitRegistration=true"
+            )));
+        }
         Self::decode_binary(&inflated, version)
     }
 

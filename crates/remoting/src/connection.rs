@@ -1009,7 +1009,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
     fn request_pool(&self) -> &'c MemoryPool {
         if self.config.authenticates && !self.connection.is_identified() {
-            &self.config.memory.unauthenticated
+            &self.config.memory.unadmitted
         } else {
             &self.config.memory.requests
         }

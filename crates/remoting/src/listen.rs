@@ -5,13 +5,11 @@
 //! in use by one of our servers only because it is that server's default, a server that is
 //! configured to use the port gets it, see [`crate::http::serve_on_default_port`].
 
-use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
-use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 /// Limit of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
@@ -104,59 +102,6 @@ fn is_released(address: SocketAddr) -> bool {
         ip => ip,
     };
     ask(ip).unwrap_or(false)
-}
-
-/// The tasks of a port's connections. Peers that do not identify themselves cannot keep others out:
-/// at the limit, the oldest of them makes room for a new connection.
-pub struct ConnectionTaskSet {
-    tasks: JoinSet<()>,
-    limit: usize,
-    /// Oldest first. Some of them have ended or identified themselves since.
-    unidentified: VecDeque<(AbortHandle, IdentityCheck)>,
-}
-
-type IdentityCheck = Box<dyn Fn() -> bool + Send>;
-
-impl ConnectionTaskSet {
-    /// An empty set for at most `limit` connections.
-    pub fn new(limit: usize) -> Self {
-        Self {
-            tasks: JoinSet::new(),
-            limit,
-            unidentified: VecDeque::new(),
-        }
-    }
-
-    /// Runs the task of a new connection. Returns false and drops it if there is no room.
-    #[must_use]
-    pub fn spawn(
-        &mut self,
-        is_identified: impl Fn() -> bool + Send + 'static,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) -> bool {
-        let is_replaceable = |(task, is_identified): &(AbortHandle, IdentityCheck)| {
-            !task.is_finished() && !is_identified()
-        };
-        if self.tasks.len() >= self.limit {
-            match std::iter::from_fn(|| self.unidentified.pop_front()).find(is_replaceable) {
-                Some((oldest, _)) => oldest.abort(),
-                None => return false,
-            }
-        } else if self.unidentified.len() > 2 * self.tasks.len() {
-            self.unidentified.retain(is_replaceable);
-        }
-        let task = self.tasks.spawn(task);
-        self.unidentified.push_back((task, Box::new(is_identified)));
-        true
-    }
-
-    /// Waits until a task ends; `None` if there is none. The error is that of a panic.
-    pub async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
-        Some(match self.tasks.join_next().await? {
-            Err(error) if error.is_cancelled() => Ok(()),
-            ended => ended,
-        })
-    }
 }
 
 #[cfg(test)]

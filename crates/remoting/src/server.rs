@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use memory::ConnectionTaskSet;
 use protocol::{RemotingCommand, response_code};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::SharedConnectionState;
 pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
-use crate::listen::{ConnectionTaskSet, canonical};
+use crate::listen::canonical;
 use crate::tls::{MaybeTlsStream, RejectedTlsConnection};
 
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would

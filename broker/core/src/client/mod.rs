@@ -5,6 +5,7 @@
 //! ids. So they can be tested without a network and with any clock.
 
 mod consumer;
+mod ledger;
 mod producer;
 pub mod rebalance_lock;
 mod routes;
@@ -15,6 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
+pub use ledger::{ClientRegistration, RegistrationLedger};
 use parking_lot::RwLock;
 pub use producer::ProducerManager;
 use protocol::LanguageCode;

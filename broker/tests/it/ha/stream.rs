@@ -331,6 +331,26 @@ async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
     master.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_connections_neither_keep_a_slave_out_nor_replace_one() {
+    const MORE_THAN_THE_LIMIT: usize = 100;
+    let dir = tempfile::tempdir().unwrap();
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
+    let address = master.state.node.ha_address();
+    let (mut silent, mut slaves) = (Vec::new(), Vec::new());
+    for count in 1..=2 {
+        for _ in 0..MORE_THAN_THE_LIMIT {
+            silent.push(TcpStream::connect(address).await.unwrap());
+        }
+        let mut slave = TcpStream::connect(address).await.unwrap();
+        slave.write_all(&0u64.to_be_bytes()).await.unwrap();
+        slaves.push(slave);
+        let replicas = &master.state.replicas;
+        eventually("all slaves follow", async || replicas.list().len() == count).await;
+    }
+    master.shutdown().await;
+}
+
 /// Chunks have at most the configured size and never contain data of two files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunks_are_bounded_and_never_cross_a_file() {

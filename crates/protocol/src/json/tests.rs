@@ -540,3 +540,15 @@ fn a_compressed_registration_is_read() {
     let bare = RegisterBrokerBody::decode(br#"{"dataVersion":{"counter":1}}"#, false, 30).unwrap();
     assert_eq!(bare.topic_config_serialize_wrapper.data_version.counter, 1);
 }
+
+#[test]
+fn a_compressed_registration_has_a_limit_after_decompression() {
+    use std::io::Write as _;
+    let mut encoder = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(&vec![0; 33 << 20]).unwrap();
+    let refused = RegisterBrokerBody::decode(&encoder.finish().unwrap(), true, 409).unwrap_err();
+    assert!(
+        refused.to_string().contains("after decompression"),
+        "{refused}"
+    );
+}

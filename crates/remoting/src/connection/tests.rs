@@ -326,7 +326,7 @@ async fn unauthenticated_peers_take_no_memory_from_the_others() {
     let (memory, mut config) = small_budget();
     config.authenticates = true;
     let _holder = begun_frame(&config, 3 * MIB).await;
-    until(|| memory.unauthenticated.is_exhausted()).await;
+    until(|| memory.unadmitted.is_exhausted()).await;
     let mut known = rig(config, 1 << 16);
     known.connection.set_identified();
     echo(&mut known.peer, 2 * MIB).await;

@@ -33,6 +33,8 @@ const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 /// Longest name of a group, as upstream's `Validators.CHARACTER_MAX_LENGTH` for groups in 5.x.
 /// Clients allow 120.
 const GROUP_MAX_LENGTH: usize = 255;
+/// With this many groups, only administrators create further ones.
+const MAX_AUTO_CREATED_GROUPS: usize = 100_000;
 
 pub struct SubscriptionGroupManager {
     path: PathBuf,
@@ -110,6 +112,9 @@ impl SubscriptionGroupManager {
         let mut inner = self.inner.write();
         if let Some(config) = inner.groups.get(group) {
             return Some(Arc::clone(config));
+        }
+        if inner.groups.len() >= MAX_AUTO_CREATED_GROUPS {
+            return None;
         }
         let config = Arc::new(SubscriptionGroupConfig::new(group));
         let change = MetadataChangeBatch::of_groups([inner.row(&config)]);
@@ -454,6 +459,17 @@ mod tests {
             Arc::new(LocalMetadataCommitter::new(saver)),
         )
         .unwrap()
+    }
+
+    #[test]
+    fn clients_create_only_a_limited_number_of_groups() {
+        let directory = tempfile::tempdir().unwrap();
+        let groups = manager(directory.path());
+        let config = groups.find_or_create("G", true).unwrap();
+        let many = (0..MAX_AUTO_CREATED_GROUPS).map(|n| (n.to_string(), Arc::clone(&config)));
+        groups.inner.write().groups.extend(many);
+        assert!(groups.find_or_create("G", true).is_some());
+        assert!(groups.find_or_create("H", true).is_none());
     }
 
     #[test]

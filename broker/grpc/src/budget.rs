@@ -1,0 +1,286 @@
+//! Counts the calls of a connection in the process's memory budget.
+//!
+//! A message that does not arrive in one piece gets memory for all of its length before more of it
+//! is read. A long response is counted until it is written. As on the remoting ports, a peer that
+//! holds memory for which others wait must make progress.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+use memory::{MemoryBudget, MemoryPool, MemoryReservation, SMALL_BYTES, StallDetector};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Bytes that a client may send before they are read: for one call, and for all of a connection.
+pub(crate) const CALL_WINDOW: u32 = 128 << 10;
+pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
+/// Calls that wait for memory must leave some of the connection's window to those that have it.
+const MAX_WAITING_CALLS: u32 = CONNECTION_WINDOW / CALL_WINDOW / 4 * 3;
+/// Interval in which the progress of a peer is checked.
+pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// A long message is passed on in slices of this size, which show the progress of its reader.
+const SLICE_BYTES: usize = 128 << 10;
+/// How long a response pauses while its pool is overdrawn.
+const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
+
+/// What the calls of one connection share.
+pub(crate) struct ConnectionBudget {
+    memory: MemoryBudget,
+    /// Limit for one message of a request.
+    pub(crate) request_bytes: usize,
+    waiting_calls: Semaphore,
+    /// The responses that hold memory, and some that have ended.
+    responses: Mutex<Vec<(Weak<ResponseProgress>, StallDetector)>>,
+    has_responses: AtomicBool,
+    /// A call has been authenticated.
+    pub(crate) is_identified: AtomicBool,
+}
+
+/// Bytes of a response that were passed on since the last review.
+type ResponseProgress = AtomicUsize;
+
+impl ConnectionBudget {
+    pub(crate) fn new(memory: MemoryBudget, request_bytes: usize) -> Self {
+        Self {
+            memory,
+            request_bytes,
+            waiting_calls: Semaphore::new(MAX_WAITING_CALLS as usize),
+            responses: Mutex::default(),
+            has_responses: AtomicBool::new(false),
+            is_identified: AtomicBool::new(false),
+        }
+    }
+
+    /// Waits for memory for a message of a request. `None` if too many calls wait already.
+    pub(crate) async fn reserve_request(&self, bytes: usize) -> Option<MemoryReservation> {
+        let requests = &self.memory.requests;
+        if let Some(memory) = requests.try_reserve(bytes) {
+            return Some(memory);
+        }
+        let _permit = self.waiting_calls.try_acquire().ok()?;
+        // HTTP/2 keeps what the client sends meanwhile.
+        let _window = self.memory.unadmitted.try_reserve(CALL_WINDOW as usize)?;
+        Some(requests.reserve(bytes).await)
+    }
+
+    /// Counts a response if it may be long.
+    pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> BudgetedBody<B> {
+        let account = may_be_long.then(|| {
+            let progress = Arc::default();
+            let mut responses = self.responses.lock();
+            if responses.len() == responses.capacity() {
+                responses.retain(|(response, _)| response.strong_count() > 0);
+            }
+            responses.push((Arc::downgrade(&progress), StallDetector::default()));
+            self.has_responses.store(true, Relaxed);
+            ResponseAccount {
+                pool: self.memory.responses.clone(),
+                progress,
+                rest: Bytes::new(),
+                pause: None,
+            }
+        });
+        BudgetedBody { body, account }
+    }
+
+    /// Ready when the connection must be closed, because it does not take a response while others
+    /// need its memory. Poll it after the connection's calls, always with the same `review`.
+    pub(crate) fn poll_stalled(
+        &self,
+        cx: &mut Context<'_>,
+        review: &mut Option<Pin<Box<Sleep>>>,
+    ) -> Poll<()> {
+        while self.has_responses.load(Relaxed) {
+            let due = review.get_or_insert_with(|| Box::pin(sleep(REVIEW_INTERVAL)));
+            ready!(due.as_mut().poll(cx));
+            *review = None;
+            let (now, mut is_stalled) = (Instant::now(), false);
+            let mut responses = self.responses.lock();
+            responses.retain_mut(|(response, detector)| {
+                let Some(progress) = response.upgrade() else {
+                    return false;
+                };
+                detector.transferred(progress.swap(0, Relaxed));
+                is_stalled |= detector.is_stalled(true, now);
+                true
+            });
+            self.has_responses.store(!responses.is_empty(), Relaxed);
+            if is_stalled && self.memory.responses.is_exhausted() {
+                self.memory.responses.count_eviction();
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    }
+}
+
+/// A response whose encoded messages are counted until they are written.
+pub(crate) struct BudgetedBody<B> {
+    body: B,
+    account: Option<ResponseAccount>,
+}
+
+struct ResponseAccount {
+    pool: MemoryPool,
+    progress: Arc<ResponseProgress>,
+    /// What is left of the current chunk.
+    rest: Bytes,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+/// A chunk that keeps its response under review, also after the body has ended.
+struct WatchedChunk {
+    bytes: Bytes,
+    _progress: Arc<ResponseProgress>,
+}
+
+impl AsRef<[u8]> for WatchedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for BudgetedBody<B> {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Self { body, account } = &mut *self;
+        let Some(account) = account else {
+            return Pin::new(body).poll_frame(cx);
+        };
+        if account.rest.is_empty() {
+            // The size of a chunk is known only when it exists, because messages are decompressed
+            // for it. So it cannot wait for its memory.
+            while account.pool.is_overdrawn() {
+                // The peer is not to blame for this pause.
+                account.progress.store(memory::MIN_PROGRESS_BYTES, Relaxed);
+                let pause = account
+                    .pause
+                    .get_or_insert_with(|| Box::pin(sleep(OVERDRAFT_PAUSE)));
+                ready!(pause.as_mut().poll(cx));
+                account.pause = None;
+            }
+            let Some(Ok(frame)) = ready!(Pin::new(body).poll_frame(cx)) else {
+                return Poll::Ready(None);
+            };
+            account.rest = match frame.into_data() {
+                Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
+                Ok(bytes) => account.pool.charge(bytes.len()).attach(WatchedChunk {
+                    bytes,
+                    _progress: Arc::clone(&account.progress),
+                }),
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            };
+        }
+        let slice = if account.rest.len() > SLICE_BYTES {
+            account.rest.split_to(SLICE_BYTES)
+        } else {
+            std::mem::take(&mut account.rest)
+        };
+        account.progress.fetch_add(slice.len(), Relaxed);
+        Poll::Ready(Some(Ok(Frame::data(slice))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let has_rest = |account: &ResponseAccount| !account.rest.is_empty();
+        self.body.is_end_stream() && !self.account.as_ref().is_some_and(has_rest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use futures::FutureExt as _;
+    use http_body_util::{BodyExt as _, Full};
+    use memory::STALL_TIMEOUT;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// With 3 MiB for requests and for responses, and 1 MiB for calls that wait.
+    fn connection() -> ConnectionBudget {
+        ConnectionBudget::new(MemoryBudget::new(8 * MIB), 0)
+    }
+
+    fn response(connection: &ConnectionBudget) -> BudgetedBody<Full<Bytes>> {
+        connection.count(true, Full::new(vec![0; 4 * MIB].into()))
+    }
+
+    async fn is_closed_within(connection: &ConnectionBudget, time: Duration) -> bool {
+        let mut review = None;
+        let stalled = poll_fn(|cx| connection.poll_stalled(cx, &mut review));
+        tokio::time::timeout(time, stalled).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_reader_keeps_its_connection_and_one_that_stalls_does_not() {
+        let connection = connection();
+        let pool = &connection.memory.responses;
+        let mut slow = response(&connection);
+        let mut bytes = 0;
+        while !slow.is_end_stream() {
+            bytes += slow
+                .frame()
+                .await
+                .unwrap()
+                .unwrap()
+                .data_ref()
+                .unwrap()
+                .len();
+            assert!(!is_closed_within(&connection, 2 * REVIEW_INTERVAL).await);
+        }
+        assert_eq!((bytes, pool.used()), (4 * MIB, 0));
+        drop(slow);
+
+        let mut stalled = response(&connection);
+        assert!(
+            !is_closed_within(&connection, 2 * STALL_TIMEOUT).await,
+            "nobody waits"
+        );
+        stalled.frame().await;
+        assert!(is_closed_within(&connection, 2 * STALL_TIMEOUT).await);
+        assert_eq!((pool.used(), pool.evictions()), (4 * MIB, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_encoded_while_the_pool_is_overdrawn() {
+        let connection = connection();
+        let others = connection.memory.responses.charge(64 * MIB);
+        let mut body = response(&connection);
+        assert!(body.frame().now_or_never().is_none());
+        drop(others);
+        assert!(body.frame().await.is_some());
+    }
+
+    #[test]
+    fn only_as_many_calls_wait_as_there_is_room_for_their_beginnings() {
+        let connection = connection();
+        let others = connection.memory.requests.charge(3 * MIB);
+        let mut waiting = Vec::new();
+        for _ in 0..MIB / CALL_WINDOW as usize {
+            let mut call = Box::pin(connection.reserve_request(MIB));
+            assert!(call.as_mut().now_or_never().is_none());
+            waiting.push(call);
+        }
+        let refused = connection.reserve_request(MIB).now_or_never();
+        assert!(matches!(refused, Some(None)));
+        drop(others);
+        for call in waiting {
+            assert!(matches!(call.now_or_never(), Some(Some(_))));
+        }
+    }
+}
