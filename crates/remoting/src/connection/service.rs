@@ -29,8 +29,8 @@ pub struct ServerConfig {
     /// Memory for requests and unsent output; all ports of a process share it. Default: 256 MiB of
     /// its own.
     pub memory: MemoryBudget,
-    /// Whether peers identify themselves by a certificate or through [`Connection::set_identified`].
-    /// Otherwise any request does it. Default: false.
+    /// Whether peers identify themselves by a certificate or through
+    /// [`Connection::set_identified`]. Otherwise any request does it. Default: false.
     pub authenticates: bool,
     /// If there is more unsent output, the task stops reading from the connection. Default: 1 MiB.
     pub outbox_limit: usize,
