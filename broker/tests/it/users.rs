@@ -155,7 +155,7 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     root.delete_user(&at, "billing").await.unwrap();
     assert_eq!(
         refusal(&billing, send("orders")).await,
-        "User:billing does not exist"
+        "Check signature failed for accessKey=billing"
     );
     let refused = "rocketmq_broker_requests_refused_total";
     let unsigned = metric(&broker.metrics(), refused, &["reason=\"unsigned\""]);

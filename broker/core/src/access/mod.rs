@@ -8,8 +8,10 @@ pub mod plain;
 pub mod users;
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use remoting::signature::SigningKey;
 use smallvec::SmallVec;
 
 /// A set of actions.
@@ -87,7 +89,18 @@ pub struct AclCheckRequest<'a> {
     pub super_user: bool,
 }
 
-/// Why a request is refused. The text is for the client.
+/// Most bytes of a name that a refusal or a line of the audit log repeats. Valid names of users,
+/// topics and groups are not longer.
+pub const MAX_QUOTED_BYTES: usize = 255;
+
+/// A client's text as a refusal may repeat it: short, and without control characters.
+pub fn quoted(text: &str) -> String {
+    let kept = &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)];
+    let cut = if kept.len() < text.len() { "…" } else { "" };
+    kept.replace(char::is_control, "?") + cut
+}
+
+/// Why a request is refused. The text is for the client, and does not tell whether a user exists.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessDenied {
     /// It has no user.
@@ -96,14 +109,11 @@ pub enum AccessDenied {
     )]
     Unsigned,
     /// The user is unknown.
-    #[error("No acl config for accessKey={0}")]
+    #[error("Check signature failed for accessKey={0}")]
     Unknown(String),
     /// Another secret, or the request was changed on its way.
     #[error("Check signature failed for accessKey={0}")]
     Signature(String),
-    /// A user of 5.3 does not exist.
-    #[error("User:{0} does not exist")]
-    NoUser(String),
     /// A user of 5.3 is disabled.
     #[error("User:{0} is disabled")]
     Disabled(String),
@@ -125,6 +135,15 @@ pub enum AccessDenied {
     },
 }
 
+impl AccessDenied {
+    /// Refuses an unknown user, after the same work as for a wrong signature.
+    pub(crate) fn unknown(user: &str, is_signed: impl FnOnce(&SigningKey) -> bool) -> Self {
+        static NOBODY: LazyLock<SigningKey> = LazyLock::new(|| SigningKey::new(""));
+        std::hint::black_box(is_signed(&NOBODY));
+        Self::Unknown(quoted(user))
+    }
+}
+
 /// Numbers of refused requests, for metrics.
 #[derive(Debug, Default)]
 pub struct AclDenialCounters {
@@ -140,10 +159,9 @@ impl AclDenialCounters {
     /// Counts a refusal.
     pub fn count(&self, denied: &AccessDenied) {
         let counter = match denied {
-            AccessDenied::Unsigned
-            | AccessDenied::Unknown(_)
-            | AccessDenied::NoUser(_)
-            | AccessDenied::Disabled(_) => &self.unsigned,
+            AccessDenied::Unsigned | AccessDenied::Unknown(_) | AccessDenied::Disabled(_) => {
+                &self.unsigned
+            }
             AccessDenied::Signature(_) => &self.signature,
             AccessDenied::Permission { .. } | AccessDenied::Forbidden { .. } => &self.permission,
         };

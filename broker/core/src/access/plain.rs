@@ -21,6 +21,7 @@ use serde_saphyr::Spanned;
 use super::address::AddressWhitelist;
 use super::{
     AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
+    quoted,
 };
 use crate::config_file;
 
@@ -222,20 +223,25 @@ impl PlainAccount {
         })
     }
 
+    /// Accounts know only `PUB` and `SUB`. Who has one of them on a topic, or `SUB` on a group, may
+    /// also read its statistics and move its offsets.
     fn allows(&self, resource: &AclResource<'_>) -> bool {
         let messages = AclActionSet::PUB.or(AclActionSet::SUB);
-        if self.admin && !self.limited || !resource.actions.intersects(messages) {
+        let uses_messages = resource.actions.intersects(messages);
+        if self.admin && !(self.limited && uses_messages) {
             return true;
         }
+        let name = &resource.name;
         match resource.kind {
             AclResourceType::Topic
-                if resource.name == TRACE_TOPIC && resource.actions == AclActionSet::PUB =>
+                if name == TRACE_TOPIC && resource.actions == AclActionSet::PUB =>
             {
                 true
             }
-            AclResourceType::Topic => self.topics.allow(&resource.name, resource.actions),
-            AclResourceType::Group => self.groups.allow(&resource.name, resource.actions),
-            AclResourceType::Cluster => true,
+            AclResourceType::Topic if uses_messages => self.topics.allow(name, resource.actions),
+            AclResourceType::Topic => self.topics.allow(name, messages),
+            AclResourceType::Group => self.groups.allow(name, AclActionSet::SUB),
+            AclResourceType::Cluster => false,
         }
     }
 }
@@ -265,10 +271,9 @@ impl PlainAccountTable {
         let user = access_key
             .filter(|key| !key.is_empty())
             .ok_or(AccessDenied::Unsigned)?;
-        let account = self
-            .of
-            .get(user)
-            .ok_or_else(|| AccessDenied::Unknown(user.to_owned()))?;
+        let Some(account) = self.of.get(user) else {
+            return Err(AccessDenied::unknown(user, is_signed));
+        };
         if account.white.contains(from) {
             return Ok(());
         }
@@ -280,7 +285,10 @@ impl PlainAccountTable {
             missing,
         };
         let wanted = wanted();
-        if wanted.administers && !account.admin {
+        let is_of_cluster = |r: &AclResource<'_>| r.kind == AclResourceType::Cluster;
+        let needs_admin =
+            wanted.administers || wanted.super_user || wanted.resources.iter().any(is_of_cluster);
+        if needs_admin && !account.admin {
             return Err(lacks(
                 "only administrators may send this request".to_owned(),
             ));
@@ -299,7 +307,7 @@ impl PlainAccountTable {
                     AclResourceType::Group => "group",
                     _ => "topic",
                 };
-                Err(lacks(format!("{verb} on the {kind} {}", r.name)))
+                Err(lacks(format!("{verb} on the {kind} {}", quoted(&r.name))))
             })
     }
 
@@ -660,7 +668,7 @@ mod tests {
                 "nobody",
                 true,
                 "",
-                "No acl config for accessKey=nobody",
+                "Check signature failed for accessKey=nobody",
             ),
             (
                 "10.0.0.1",
@@ -677,7 +685,8 @@ mod tests {
                 "pub:x",
                 "Check signature failed",
             ),
-            ("10.0.0.1", "RocketMQ", true, "get:topicA", "yes"),
+            ("10.0.0.1", "RocketMQ", true, "get:topicC", "yes"),
+            ("10.0.0.1", "RocketMQ", true, "get:topicA", "topic topicA"),
             ("10.0.0.1", "RocketMQ", true, "pub:topicB", "yes"),
             (
                 "10.0.0.1",
@@ -727,6 +736,17 @@ mod tests {
         ] {
             let response = ask(&accounts, from, user, signed, wanted);
             assert!(response.contains(expected), "{user} {wanted}: {response}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_is_one_short_line() {
+        let mut accounts = PlainAccountTable::default();
+        accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
+        let long = "ä\n".repeat(10_000);
+        for (user, wanted) in [(&*long, String::new()), ("RocketMQ", format!("pub:{long}"))] {
+            let refusal = ask(&accounts, "10.0.0.1", user, true, &wanted);
+            assert!(refusal.contains("ä?") && refusal.len() < 400, "{refusal}");
         }
     }
 

@@ -17,7 +17,7 @@ use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 
 use super::plain::PlainAccessConfig;
-use super::{AccessDenied, AclActionSet, AclCheckRequest, AclResource, AclResourceType};
+use super::{AccessDenied, AclActionSet, AclCheckRequest, AclResource, AclResourceType, quoted};
 use crate::quota::{QuotaLimiter, QuotaScope};
 
 /// Longest name and longest password.
@@ -579,7 +579,11 @@ impl CompiledAclUser {
                         .map(|(name, _)| *name)
                         .collect();
                     let kind = kind_name(resource.kind);
-                    format!("{} on {kind}:{}", actions.join(" or "), resource.name)
+                    format!(
+                        "{} on {kind}:{}",
+                        actions.join(" or "),
+                        quoted(&resource.name)
+                    )
                 }),
         };
         missing.map_or(Ok(()), |missing| {

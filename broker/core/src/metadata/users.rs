@@ -195,9 +195,9 @@ impl UserManager {
         let name = access_key
             .filter(|key| !key.is_empty())
             .ok_or(AccessDenied::Unsigned)?;
-        let account = self
-            .find(name)
-            .ok_or_else(|| AccessDenied::NoUser(name.to_owned()))?;
+        let Some(account) = self.find(name) else {
+            return Err(AccessDenied::unknown(name, is_signed));
+        };
         account.authenticate(is_signed)?;
         Ok(account)
     }
