@@ -16,13 +16,16 @@ use broker_core::BrokerState;
 use broker_core::access::plain::PlainAcl;
 use broker_core::access::{
     AccessDenied, AclActionSet, AclCheckRequest, AclDenialCounters, AclResource, AclResourceType,
+    quoted,
 };
-use broker_core::metadata::users::UserManager;
+use broker_core::client::ClientChannelInfo;
+use broker_core::metadata::topic::{SCHEDULE_TOPIC, TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
 use broker_core::quota::QuotaLimiter;
+use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use protocol::message::MessageRecordView;
+use protocol::message::{MessageRecordView, property};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::signature::SigningKey;
 use smallvec::{SmallVec, smallvec};
@@ -35,6 +38,15 @@ pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
 pub(crate) const PRINCIPAL_USER: &str = "principalUser";
 /// The property with the light queues of a message.
 const MULTI_DISPATCH: &str = "INNER_MULTI_DISPATCH";
+/// Topics in which messages wait for the topic in their `REAL_TOPIC`.
+const WAITING_TOPICS: [&str; 4] = [
+    SCHEDULE_TOPIC,
+    store::TIMER_TOPIC,
+    TRANS_HALF_TOPIC,
+    TRANS_CHECK_MAX_TIME_TOPIC,
+];
+/// Most names in a line about a refusal.
+const MAX_LOGGED_NAMES: usize = 8;
 /// Interval in which the files with accounts are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk
@@ -43,39 +55,47 @@ const LINES_PER_SECOND: u32 = 100;
 
 /// What decides who may send which request.
 #[derive(Clone)]
-pub(crate) enum Authorizer {
-    /// The accounts of `plain_acl.yml`.
-    Plain(Arc<PlainAcl>),
-    /// The users of 5.3, and the name of this cluster.
-    Users(Arc<UserManager>, Arc<str>),
+pub(crate) struct Authorizer {
+    /// The accounts of `plain_acl.yml`. Without them the users of 5.3 count.
+    accounts: Option<Arc<PlainAcl>>,
+    metadata: Arc<BrokerMetadata>,
+    cluster: Arc<str>,
 }
 
 impl Authorizer {
     /// What is configured; `None` if everybody may send everything.
     pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
         let settings = &broker.node.settings.raw;
-        match &broker.node.acl {
-            Some(acl) => Some(Self::Plain(Arc::clone(acl))),
-            None => settings.authentication_enabled.then(|| {
-                let users = Arc::clone(&broker.metadata.users);
-                Self::Users(users, settings.broker_cluster_name.as_str().into())
-            }),
-        }
+        (broker.node.acl.is_some() || settings.authentication_enabled).then(|| Self {
+            accounts: broker.node.acl.clone(),
+            metadata: Arc::new(broker.metadata.clone()),
+            cluster: settings.broker_cluster_name.as_str().into(),
+        })
+    }
+
+    /// Whether the accounts of `plain_acl.yml` decide.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.accounts.is_some()
+    }
+
+    /// The name of the resource that stands for the broker itself.
+    pub(crate) fn cluster(&self) -> &str {
+        &self.cluster
     }
 
     /// The numbers of refused requests.
     pub(crate) fn denials(&self) -> &AclDenialCounters {
-        match self {
-            Self::Plain(acl) => &acl.refusals,
-            Self::Users(users, _) => &users.refusals,
+        match &self.accounts {
+            Some(acl) => &acl.refusals,
+            None => &self.metadata.users.refusals,
         }
     }
 
     /// Differs from that of all accounts that were in force before.
     fn generation(&self) -> u64 {
-        match self {
-            Self::Plain(acl) => acl.accounts().generation(),
-            Self::Users(users, _) => users.generation(),
+        match &self.accounts {
+            Some(acl) => acl.accounts().generation(),
+            None => self.metadata.users.generation(),
         }
     }
 
@@ -88,10 +108,73 @@ impl Authorizer {
         is_signed: impl FnOnce(&SigningKey) -> bool,
         wanted: impl FnOnce() -> AclCheckRequest<'a>,
     ) -> Result<(), AccessDenied> {
-        match self {
-            Self::Plain(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
-            Self::Users(users, _) => users.authorize(request, from, user, is_signed, wanted),
+        let wanted = || self.resolve(request, wanted());
+        match &self.accounts {
+            Some(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
+            None => self
+                .metadata
+                .users
+                .authorize(request, from, user, is_signed, wanted),
         }
+    }
+
+    /// Replaces what a request names by the resources that permissions are given for. A retry topic
+    /// counts as the group that owns it, and as the topic that this group pops.
+    fn resolve<'a>(&self, request: i32, mut wanted: AclCheckRequest<'a>) -> AclCheckRequest<'a> {
+        let metadata = &self.metadata;
+        let mut asking: Option<Cow<'a, str>> = None;
+        // Backwards, because a request names a group after its topics.
+        for named in std::mem::take(&mut wanted.resources).into_iter().rev() {
+            let owned = |kind, name: &str| AclResource {
+                kind,
+                name: Cow::Owned(name.to_owned()),
+                // Who may consume may also send to the retry topic.
+                actions: match named.actions {
+                    AclActionSet::PUB => AclActionSet::SUB,
+                    actions => actions,
+                },
+            };
+            let mut add_owner = |topic: &str, asking: Option<&str>| {
+                let owner = metadata.retry_topic_owner(topic, asking)?;
+                let resources = &mut wanted.resources;
+                resources.push(owned(AclResourceType::Group, owner.group));
+                resources.extend(
+                    owner
+                        .popped
+                        .map(|topic| owned(AclResourceType::Topic, topic)),
+                );
+                Some(())
+            };
+            let is_replaced = match named.kind {
+                AclResourceType::Topic => {
+                    add_owner(&named.name, asking.as_deref()).is_some()
+                        || self.is_open_reply_topic(request, &named.name)
+                }
+                AclResourceType::Group => {
+                    // A new group must not take over the retry topic of another one.
+                    if metadata.groups.find(&named.name).is_none() {
+                        add_owner(&format!("{RETRY_GROUP_TOPIC_PREFIX}{}", named.name), None);
+                    }
+                    asking = Some(named.name.clone());
+                    false
+                }
+                AclResourceType::Cluster => false,
+            };
+            if !is_replaced {
+                wanted.resources.push(named);
+            }
+        }
+        wanted.resources.reverse();
+        wanted
+    }
+
+    /// Every account may reply through the cluster's reply topic, as in 4.9.
+    fn is_open_reply_topic(&self, request: i32, topic: &str) -> bool {
+        matches!(
+            request,
+            request_code::SEND_REPLY_MESSAGE | request_code::SEND_REPLY_MESSAGE_V2
+        ) && self.is_plain()
+            && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster)
     }
 
     /// Checks who sends a request with this code (0 for a gRPC call). `is_signed` checks its
@@ -113,7 +196,7 @@ impl Authorizer {
             user,
         } = caller;
         // An address in a whitelist of `plain_acl.yml` is trusted to name its account.
-        let mut is_verified = matches!(self, Self::Plain(_));
+        let mut is_verified = self.is_plain();
         let verify = |secret: &SigningKey| {
             is_verified = is_signed(secret);
             is_verified
@@ -157,10 +240,8 @@ impl Authorizer {
     }
 
     fn quota_of(&self, user: Option<&str>) -> Option<Arc<QuotaLimiter>> {
-        match self {
-            Self::Plain(_) => None,
-            Self::Users(users, _) => users.find(user?)?.quota.clone(),
-        }
+        let user = user.filter(|_| !self.is_plain())?;
+        self.metadata.users.find(user)?.quota.clone()
     }
 
     /// Counts and logs a refusal, and returns its response.
@@ -173,8 +254,8 @@ impl Authorizer {
         denied: AccessDenied,
     ) -> RequestError {
         self.denials().count(&denied);
-        let code = match (self, caller.protocol) {
-            (Self::Plain(_), ClientProtocol::Remoting) => response_code::SYSTEM_ERROR,
+        let code = match (self.is_plain(), caller.protocol) {
+            (true, ClientProtocol::Remoting) => response_code::SYSTEM_ERROR,
             _ => response_code::NO_PERMISSION,
         };
         let refusal = RequestError::new(code, denied.to_string());
@@ -278,6 +359,17 @@ impl Principal {
         }
     }
 
+    /// The user who has registered a client.
+    pub(crate) fn of_client(guard: Option<&Authorizer>, client: &ClientChannelInfo) -> Self {
+        guard.map_or(Self::unrestricted(client.peer), |guard| {
+            guard.principal(
+                ClientProtocol::Remoting,
+                client.peer,
+                client.user.as_deref(),
+            )
+        })
+    }
+
     /// The client's address, also if another broker has forwarded its request.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
@@ -333,12 +425,14 @@ impl Principal {
         code: i32,
         resources: &[AclResource<'_>],
     ) -> Result<(), RequestError> {
-        let named = || {
-            let names: Vec<&str> = resources.iter().map(|one| &*one.name).collect();
-            names.join(",")
+        let named = || names_of(resources);
+        // Who owns a group's name or a retry topic changes without a new generation.
+        let is_stable = |one: &AclResource<'_>| {
+            one.kind == AclResourceType::Topic && !one.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         };
-        let [only] = resources else {
-            return self.check(code, || wanting(resources), named);
+        let only = match resources {
+            [only] if is_stable(only) => only,
+            _ => return self.check(code, || wanting(resources), named),
         };
         let decided_for = (identity.authorizer.generation(), code);
         let mut last = identity.last_permitted.lock();
@@ -406,16 +500,15 @@ impl Principal {
         code: i32,
         topic: AclResource<'_>,
     ) -> Result<(), RequestError> {
-        let resources = [topic];
-        self.check(
-            code,
-            || wanting(&resources),
-            || resources[0].name.to_string(),
-        )
-        .map_err(|refusal| RequestError {
-            remark: "no permission for the topic of this message".to_owned(),
-            ..refusal
-        })
+        self.check_hidden(code, &[topic])
+    }
+
+    fn check_hidden(&self, code: i32, resources: &[AclResource<'_>]) -> Result<(), RequestError> {
+        self.check(code, || wanting(resources), || names_of(resources))
+            .map_err(|refusal| RequestError {
+                remark: "no permission for the topic of this message".to_owned(),
+                ..refusal
+            })
     }
 
     /// Reads the record at a position of the log for a request with this code, which needs one of
@@ -441,8 +534,18 @@ impl Principal {
         let permits =
             |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
         if !light_queues.any(permits) {
-            let topic = of_topic(record.topic_str(), actions, || group.map(Cow::Borrowed));
-            self.check_stored(code, topic)?;
+            // A message that waits is not yet for consumers, but tools may look at it.
+            let is_waiting = WAITING_TOPICS
+                .iter()
+                .any(|topic| topic.as_bytes() == record.topic);
+            let target = record
+                .property(property::REAL_TOPIC)
+                .filter(|_| is_waiting && actions != AclActionSet::SUB);
+            let topic = String::from_utf8_lossy(target.unwrap_or(record.topic));
+            let mut resources = AclResources::new();
+            resources.push(resource(AclResourceType::Topic, topic, actions));
+            resources.extend(group.map(joined));
+            self.check_hidden(code, &resources)?;
         }
         Ok(Some(bytes))
     }
@@ -483,11 +586,21 @@ impl Principal {
     }
 }
 
-fn wanting<'a>(resources: &[AclResource<'a>]) -> AclCheckRequest<'a> {
+/// A request that needs these resources and nothing else.
+pub(crate) fn wanting<'a>(resources: &[AclResource<'a>]) -> AclCheckRequest<'a> {
     AclCheckRequest {
         resources: resources.into(),
         ..AclCheckRequest::default()
     }
+}
+
+/// The first names of a refused request, for the audit log.
+pub(crate) fn names_of(resources: &[AclResource<'_>]) -> String {
+    let first = resources.iter().take(MAX_LOGGED_NAMES);
+    first
+        .map(|one| quoted(&one.name))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// What a producer needs for a topic.
@@ -502,56 +615,21 @@ pub(crate) fn joined(group: &str) -> AclResource<'_> {
 
 /// What a consumer needs to read a topic in a group.
 pub(crate) fn consumed<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
-    let topic = of_topic(topic.into(), AclActionSet::SUB, || Some(group.into()));
+    let topic = resource(AclResourceType::Topic, topic.into(), AclActionSet::SUB);
     smallvec![topic, joined(group)]
 }
 
-/// A retry topic counts as its group, and who may consume may also send to it.
+/// A topic or group as a request names it.
 pub(crate) fn resource(
     kind: AclResourceType,
     name: Cow<'_, str>,
     actions: AclActionSet,
 ) -> AclResource<'_> {
-    let group = name
-        .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
-        .map(str::to_owned);
-    match group {
-        Some(group) => AclResource {
-            kind: AclResourceType::Group,
-            name: group.into(),
-            actions: if actions.intersects(AclActionSet::PUB) {
-                AclActionSet::SUB
-            } else {
-                actions
-            },
-        },
-        None => AclResource {
-            kind,
-            name,
-            actions,
-        },
+    AclResource {
+        kind,
+        name,
+        actions,
     }
-}
-
-/// A topic that a request names, and the group that it names. Consumers that pop have a retry topic
-/// for each topic, `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
-pub(crate) fn of_topic<'a, 'b>(
-    name: Cow<'a, str>,
-    actions: AclActionSet,
-    group: impl FnOnce() -> Option<Cow<'b, str>>,
-) -> AclResource<'a> {
-    if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
-        && let Some(group) = group()
-        && let Some(topic) = rest.strip_prefix(&*group)
-        && let Some(topic) = topic.strip_prefix(['_', '+'])
-    {
-        return resource(
-            AclResourceType::Topic,
-            Cow::Owned(topic.to_owned()),
-            actions,
-        );
-    }
-    resource(AclResourceType::Topic, name, actions)
 }
 
 /// Limits the lines about refusals.
@@ -593,11 +671,12 @@ pub(crate) fn audit(
         std::mem::take(&mut lines.left_out)
     };
     tracing::warn!(
-        user,
+        user = quoted(user),
         %from,
         what,
         code = request,
-        on = named,
+        on = quoted(named),
+        known_user = !matches!(denied, AccessDenied::Unknown(_) | AccessDenied::Unsigned),
         left_out,
         "audit: refused: {denied}"
     );

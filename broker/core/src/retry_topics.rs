@@ -1,10 +1,10 @@
 //! Who owns a retry topic.
 //!
 //! Its name does not tell: `%RETRY%a_b_c` is that of the group `a_b_c` for pulls, and those of `a`
-//! for pops of `b_c` and of `a_b` for pops of `c` (upstream `KeyBuilder`). A group that pops owns it
-//! if it has a committed offset there, which it gets before its first retry is stored. Retries whose
-//! name could be another group's go to the topic with the second form, `%RETRY%a+b_c`, which is
-//! unique because names have no `+`. So nothing new is stored, and Apache's brokers agree.
+//! for pops of `b_c` and of `a_b` for pops of `c` (upstream `KeyBuilder`). A group that pops owns
+//! it if it has a committed offset there, which it gets before its first retry is stored. Retries
+//! whose name could be another group's go to the topic with the second form, `%RETRY%a+b_c`, which
+//! is unique because names have no `+`. So nothing new is stored, and Apache's brokers agree.
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
@@ -40,7 +40,9 @@ impl BrokerMetadata {
             // Groups of an earlier version may share a topic.
             let claims = || self.claims(topic);
             let own = claims().find(is_asking);
-            if own.is_some() || self.groups.find(name).is_some() {
+            let is_of_pulls =
+                || self.groups.find(name).is_some() || self.offsets.query(name, topic, 0).is_some();
+            if own.is_some() || is_of_pulls() {
                 return own;
             }
             claims().next().or_else(|| splits(name).find(is_asking))

@@ -116,6 +116,7 @@ pub struct BrokerState {
 }
 
 /// Topics, groups, offsets and users.
+#[derive(Clone)]
 pub struct BrokerMetadata {
     /// Topics.
     pub topics: Arc<TopicConfigManager>,

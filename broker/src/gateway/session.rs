@@ -328,6 +328,7 @@ impl GrpcSession {
         if self.is_open() {
             let info = ClientChannelInfo {
                 connection: self.id,
+                user: principal.user().map(Arc::from),
                 peer: principal.address(),
                 client_id: Arc::clone(&self.client_id),
                 language: self.language,

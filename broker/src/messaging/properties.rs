@@ -28,6 +28,8 @@ pub(super) struct ScannedMessageProperties {
     pub(super) timer: bool,
     /// Of 5.4's priority messages.
     pub(super) priority: Option<i32>,
+    /// Names light queues.
+    pub(super) multi_dispatch: bool,
     /// Holds a property that the broker sets itself or must not store.
     pub(super) owned_by_broker: bool,
 }
@@ -88,6 +90,7 @@ pub(super) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
                     let priority = std::str::from_utf8(value).unwrap_or_default();
                     seen.priority = priority.parse().ok();
                 }
+                b"INNER_MULTI_DISPATCH" => seen.multi_dispatch = true,
                 b"TRAN_MSG" => seen.transaction = value.eq_ignore_ascii_case(b"true"),
                 b"TIMER_DELIVER_MS" | b"TIMER_DELAY_SEC" | b"TIMER_DELAY_MS" => seen.timer = true,
                 name => {
@@ -136,6 +139,15 @@ pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Re
     }
     remove_properties(properties, &OWNED_BY_BROKER);
     Ok(())
+}
+
+/// All light queues that the properties name.
+pub(super) fn light_queues(properties: &str) -> impl Iterator<Item = &str> {
+    properties
+        .split(char::from(PROPERTY_SEPARATOR))
+        .filter_map(|entry| entry.strip_prefix("INNER_MULTI_DISPATCH\u{1}"))
+        .flat_map(|names| names.split(','))
+        .filter(|name| store::is_light_queue(name))
 }
 
 pub(super) fn remove_properties(properties: &mut Vec<u8>, names: &[&str]) {

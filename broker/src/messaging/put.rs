@@ -29,13 +29,15 @@ use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC
 
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
-    MessagePropertyScanCache, ScannedMessageProperties, close_properties, remove_properties, scan,
-    strip_broker_properties, tags_code,
+    LIGHT_QUEUE_PROPERTIES, MessagePropertyScanCache, ScannedMessageProperties, close_properties,
+    light_queues, remove_properties, scan, strip_broker_properties, tags_code,
 };
 use super::quotas::{self, SendPacing, SendRejection};
 use super::timers::{DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target};
 use super::transactions;
-use crate::authorization::{AccessControlled, AclResources, Authorized, published};
+use crate::authorization::{
+    AccessControlled, AclResources, Authorized, names_of, published, wanting,
+};
 use crate::request_error::RequestError;
 
 /// Upstream's limit: the length field is a signed 16-bit integer.
@@ -267,6 +269,10 @@ impl<'a> MessageAppender<'a> {
             None
         };
 
+        if seen.multi_dispatch && !dead {
+            self.check_light_queues(sent, properties)?;
+        }
+
         // Changes that few messages need. Properties are removed before others are added.
         if seen.owned_by_broker || seen.timer || dead || delay_level > 0 || half {
             if seen.owned_by_broker {
@@ -277,6 +283,7 @@ impl<'a> MessageAppender<'a> {
             }
             if dead {
                 set_property(properties, "DELAY", b"0");
+                remove_properties(properties, LIGHT_QUEUE_PROPERTIES);
             }
             if delay_level > 0 {
                 set_property(properties, "REAL_TOPIC", topic.name().as_bytes());
@@ -375,6 +382,25 @@ impl<'a> MessageAppender<'a> {
         Ok(stored)
     }
 
+    /// Each light queue that a message enters needs the permission of a send to it. A retry enters
+    /// none.
+    #[cold]
+    fn check_light_queues(
+        &self,
+        sent: &Authorized<ProducerSendRequest<'_>>,
+        properties: &[u8],
+    ) -> Result<(), RequestError> {
+        if !self.config.enable_multi_dispatch
+            || sent.header.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+        {
+            return Ok(());
+        }
+        let properties = String::from_utf8_lossy(properties);
+        let resources: AclResources<'_> = light_queues(&properties).map(published).collect();
+        sent.principal()
+            .check(sent.code, || wanting(&resources), || names_of(&resources))
+    }
+
     /// The slot of a message with a delivery time; None if it is due already.
     #[cold]
     fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, RequestError> {
@@ -444,6 +470,9 @@ impl<'a> MessageAppender<'a> {
                 check_key(&inner.properties[seen.keys.clone()])?;
             } else if inner.body.is_empty() {
                 return Err(illegal("a message of the batch has no body".to_owned()));
+            }
+            if seen.multi_dispatch {
+                self.check_light_queues(sent, inner.properties)?;
             }
             if seen.transaction {
                 return Err(refuse_transaction());

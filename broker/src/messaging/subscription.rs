@@ -15,6 +15,7 @@ use protocol::{request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
+use crate::authorization::{AccessControlled, AclResources, Principal, consumed};
 use crate::request_error::{RequestError, forbidden};
 
 /// Bits of a pull's `sysFlag`.
@@ -36,15 +37,35 @@ const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
 /// Bit of the forbidden table that stands for reading (upstream `PermName.INDEX_PERM_READ`).
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
 
+struct PullRequest<'a> {
+    code: i32,
+    header: PullHeader<'a>,
+}
+
+impl AccessControlled for PullRequest<'_> {
+    fn code(&self) -> i32 {
+        self.code
+    }
+
+    fn resources(&self) -> AclResources<'_> {
+        consumed(&self.header.consumer_group, &self.header.topic)
+    }
+}
+
 /// Checks a pull in the same order as upstream `PullMessageProcessor` and returns what has to be
 /// read.
 pub(crate) fn check(
     broker: &Arc<BrokerState>,
     connection: &Connection,
+    principal: &Principal,
     config: &BrokerConfig,
     request: &RemotingRequestView<'_>,
 ) -> Result<ValidatedPullRequest, RequestError> {
-    let header = PullHeader::parse(&request.header)?;
+    let pull = principal.authorize(PullRequest {
+        code: request.header.code,
+        header: PullHeader::parse(&request.header)?,
+    })?;
+    let header = &pull.header;
     let role = broker.node.role.role();
     let may_read = match role {
         ReplicaRole::Master => true,
@@ -125,7 +146,7 @@ pub(crate) fn check(
             ),
         ));
     }
-    let filter = subscription(broker, connection, &header, config)?;
+    let filter = subscription(broker, connection, header, config)?;
     let queue = match topic.queue(&broker.store, header.queue_id) {
         Some(Ok(queue)) => Arc::clone(queue),
         Some(Err(error)) => {
@@ -155,7 +176,7 @@ pub(crate) fn check(
         } else {
             config.short_polling_time_mills
         };
-        let longest = if has_skipped(broker, &header, &filter) {
+        let longest = if has_skipped(broker, header, &filter) {
             MAX_SUSPEND_AFTER_SKIPPED
         } else {
             MAX_SUSPEND

@@ -33,6 +33,7 @@ use store::PutError;
 use super::half_queue::{HalfMessageDestination, discard, is_of_deleted_topic, move_half_messages};
 use super::transactions::{HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states};
 use super::worker::ServiceThread;
+use crate::authorization::{Authorizer, Principal, published};
 
 /// The consumer group that commits the offsets of both queues.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
@@ -646,7 +647,14 @@ impl TransactionCheckService {
         let clients = &self.state.clients;
         let turn = half.offset.origin.wrapping_add(times.into());
         let turn = usize::try_from(turn).unwrap_or(0);
-        let members = clients.producers.connections_from(half.group, turn);
+        // Anybody can join a producer group, and the question contains the message.
+        let guard = Authorizer::of(&self.state);
+        let members = clients
+            .producers
+            .connections_from(half.group, turn, |member| {
+                let producer = Principal::of_client(guard.as_ref(), member);
+                producer.may(request_code::END_TRANSACTION, published(half.topic))
+            });
         let mut found = ProducerAvailability::Absent;
         for id in members {
             if let Some(session) = clients.connections.session(id) {

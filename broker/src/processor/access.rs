@@ -4,32 +4,41 @@
 //! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each. The decision itself
 //! is in [`broker_core::access`].
 
-use std::borrow::Cow;
-
-use broker_core::access::{AclActionSet, AclCheckRequest, AclResource, AclResourceType};
+use broker_core::access::{AclActionSet, AclCheckRequest, AclResource, AclResourceType, quoted};
 use protocol::body::{
-    CreateTopicListRequestBody, LockBatchRequestBody, SubscriptionGroupConfig,
-    SubscriptionGroupList,
+    CreateTopicListRequestBody, LockBatchRequestBody, QueryAssignmentRequestBody,
+    SubscriptionGroupConfig, SubscriptionGroupList,
 };
-use protocol::{RemotingHeaderView, json, request_code as code};
+use protocol::{RemotingCommand, json, request_code as code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 use remoting::signature::{SignedRequest, SigningKey};
 
+use super::consumption::TOPIC_LIST_SEPARATOR;
 use super::handler::RequestError;
 use super::routes;
 use crate::authorization::{
-    Authorizer, ClientProtocol, PRINCIPAL_ADDRESS, PRINCIPAL_USER, Principal, UnverifiedCaller,
-    audit, of_topic, resource,
+    AclResources, Authorizer, ClientProtocol, PRINCIPAL_ADDRESS, PRINCIPAL_USER, Principal,
+    UnverifiedCaller, audit, names_of, resource,
 };
 
 /// Stands for a topic or group that a request should name but does not.
 const UNNAMED: &str = "*";
+/// The ext fields that name a consumer group.
+const GROUP_FIELDS: [&str; 5] = [
+    "consumerGroup",
+    "group",
+    "groupName",
+    "srcGroup",
+    "destGroup",
+];
 
 /// Where a request names topics and groups.
 #[derive(Clone, Copy)]
 enum AclResourceSource {
     Fields,
+    /// Nowhere: it concerns all of them.
+    All,
     /// In its body.
     Body(fn(&RequiredPermission, &[u8]) -> RequestBodyAclResources),
 }
@@ -60,8 +69,7 @@ impl RequiredPermission {
         self.is_administrative() || self.between_brokers || self.cluster != AclActionSet::NONE
     }
 
-    /// Only super users may send it. `plain_acl.yml` does not know them: there everybody with an
-    /// account may.
+    /// Only super users may send it, or accounts with `admin: true`.
     pub(super) const SUPER_USER: Self = Self {
         topic: AclActionSet::NONE,
         group: AclActionSet::NONE,
@@ -138,6 +146,14 @@ impl RequiredPermission {
         }
     }
 
+    /// The request concerns all topics or groups, whatever it names.
+    pub(super) const fn on_all(self) -> Self {
+        Self {
+            names: AclResourceSource::All,
+            ..self
+        }
+    }
+
     /// The names are in the body.
     pub(super) const fn in_body(
         self,
@@ -181,18 +197,13 @@ impl RequiredPermission {
         &self,
         guard: &'a Authorizer,
         is_group: &dyn Fn(&str) -> bool,
-        header: &RemotingHeaderView<'a>,
-        body: &[u8],
+        request: &'a RemotingCommand,
     ) -> AclCheckRequest<'a> {
-        let Authorizer::Users(_, cluster) = guard else {
-            return if self.only_users {
-                AclCheckRequest::default()
-            } else {
-                self.named(header, body)
-            };
-        };
-        let mut wanted = self.named(header, body);
-        for resource in &mut wanted.resources {
+        if self.only_users && guard.is_plain() {
+            return AclCheckRequest::default();
+        }
+        let mut resources = self.named(request);
+        for resource in &mut resources {
             // One request creates groups and changes them.
             if resource.kind == AclResourceType::Group
                 && resource.actions == AclActionSet::CREATE
@@ -202,86 +213,54 @@ impl RequiredPermission {
             }
         }
         if !self.cluster.is_empty() {
-            wanted.resources.push(AclResource {
-                kind: AclResourceType::Cluster,
-                name: Cow::Borrowed(cluster),
-                actions: self.cluster,
-            });
+            let cluster = guard.cluster().into();
+            resources.push(resource(AclResourceType::Cluster, cluster, self.cluster));
         }
         let all = self.topic.or(self.group).or(self.cluster);
-        wanted.super_user = all.is_empty() && !self.everybody;
-        wanted
+        AclCheckRequest {
+            resources,
+            administers: self.administers,
+            super_user: all.is_empty() && !self.everybody,
+        }
     }
 
     /// What this request needs on the topics and groups that it names.
-    fn named<'a>(&self, header: &RemotingHeaderView<'a>, body: &[u8]) -> AclCheckRequest<'a> {
-        let mut wanted = AclCheckRequest {
-            administers: self.administers,
-            ..AclCheckRequest::default()
-        };
-        // Not seen in the resources: the retry topic of a group is named as a topic, but counts as
-        // the group.
-        let (mut names_topic, mut names_group) = (false, false);
-        match self.names {
-            AclResourceSource::Fields => {
-                let is_of_group = |name: &[u8]| {
-                    matches!(
-                        name,
-                        b"consumerGroup" | b"group" | b"groupName" | b"srcGroup" | b"destGroup"
-                    )
-                };
-                let group = || {
-                    let mut fields = header.ext();
-                    fields
-                        .find(|(name, _)| is_of_group(name.raw()))
-                        .map(|(_, value)| value.to_cow())
-                };
-                for (name, value) in header.ext() {
-                    let is_topic = match name.raw() {
-                        b"topic" => true,
-                        b"b" => has_short_field_names(header.code),
-                        _ => false,
-                    };
-                    if value.is_empty() {
-                        continue;
-                    } else if is_topic && !self.topic.is_empty() {
-                        names_topic = true;
-                        let found = of_topic(value.to_cow(), self.topic, group);
-                        wanted.resources.push(found);
-                    } else if is_of_group(name.raw()) && !self.group.is_empty() {
-                        names_group = true;
-                        let found = resource(AclResourceType::Group, value.to_cow(), self.group);
-                        wanted.resources.push(found);
-                    }
-                }
-            }
+    fn named<'a>(&self, request: &'a RemotingCommand) -> AclResources<'a> {
+        if let AclResourceSource::Body(read) = self.names {
             // If the body cannot be read, the request will fail, and names nothing.
-            AclResourceSource::Body(read) => {
-                let named = read(self, body).unwrap_or_default();
-                wanted.resources.extend(named);
-            }
+            return read(self, &request.body)
+                .unwrap_or_default()
+                .into_iter()
+                .collect();
         }
-        if !self.optional && matches!(self.names, AclResourceSource::Fields) {
-            for (kind, actions, is_named) in [
-                (AclResourceType::Topic, self.topic, names_topic),
-                (AclResourceType::Group, self.group, names_group),
-            ] {
-                if !actions.is_empty() && !is_named {
-                    let unnamed = Cow::Borrowed(UNNAMED);
-                    wanted.resources.push(resource(kind, unnamed, actions));
-                }
+        let topic_field = if request.code == code::SEND_REPLY_MESSAGE_V2 {
+            "b"
+        } else {
+            "topic"
+        };
+        let listed = request
+            .ext("topicList")
+            .filter(|_| request.code == code::GET_CONSUME_STATS);
+        let listed = listed.unwrap_or_default().split(TOPIC_LIST_SEPARATOR);
+        let topics = request.ext(topic_field).into_iter().chain(listed);
+        let groups = GROUP_FIELDS.iter().filter_map(|name| request.ext(name));
+        let mut resources = AclResources::new();
+        let mut add = |kind, actions: AclActionSet, names: &mut dyn Iterator<Item = &'a str>| {
+            if actions.is_empty() {
+                return;
             }
-        }
-        wanted
+            let before = resources.len();
+            let is_named = matches!(self.names, AclResourceSource::Fields);
+            let names = names.filter(|name| is_named && !name.is_empty());
+            resources.extend(names.map(|name| resource(kind, name.into(), actions)));
+            if resources.len() == before && !self.optional {
+                resources.push(resource(kind, UNNAMED.into(), actions));
+            }
+        };
+        add(AclResourceType::Topic, self.topic, &mut { topics });
+        add(AclResourceType::Group, self.group, &mut { groups });
+        resources
     }
-}
-
-/// Whether requests with this code name their fields by letters.
-fn has_short_field_names(request: i32) -> bool {
-    matches!(
-        request,
-        code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
-    )
 }
 
 /// Topics and groups in a body.
@@ -301,6 +280,14 @@ pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAcl
     let mut all: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
     all.push(group(needs, lock.consumer_group));
     Ok(all)
+}
+
+pub(super) fn of_assignment(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
+    let asked: QueryAssignmentRequestBody = json::from_slice(body)?;
+    Ok(vec![
+        topic(needs, asked.topic),
+        group(needs, asked.consumer_group),
+    ])
 }
 
 pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResources {
@@ -351,36 +338,35 @@ pub(super) fn authenticate(
     }
 }
 
-/// Decides whether a request may be served, by its row in the table of requests.
+/// Decides whether a request may be served, by its row in the table of requests. Its handler must
+/// get this same value.
 pub(super) fn check(
     guard: &Authorizer,
     principal: &Principal,
-    request: &RemotingRequestView<'_>,
+    request: &RemotingCommand,
     is_group: &dyn Fn(&str) -> bool,
 ) -> Result<(), RequestError> {
-    let (header, body) = (&request.header, request.body);
-    let needs = routes::needs(header.code);
+    let needs = routes::needs(request.code);
     if needs.is_typed() {
         return Ok(());
     }
-    let named = || {
-        let wanted = needs.named(header, body);
-        let mut names: Vec<_> = wanted.resources.into_iter().map(|r| r.name).collect();
-        // Requests about users and their permissions.
-        for field in ["username", "subject"] {
-            names.extend(header.ext_get(field));
-        }
-        names.join(",")
-    };
-    let wanted = || needs.access_request(guard, is_group, header, body);
-    principal.check(header.code, wanted, named)?;
+    let wanted = needs.access_request(guard, is_group, request);
+    // Requests about users and their permissions.
+    let user = request.ext("username").or(request.ext("subject"));
+    let refused = || user.map_or_else(|| names_of(&wanted.resources), quoted);
+    principal.check(request.code, || wanted.clone(), refused)?;
     if needs.is_administrative() {
-        let what = (code::name(header.code), header.code);
+        let named = wanted
+            .resources
+            .iter()
+            .filter(|one| one.kind != AclResourceType::Cluster);
+        let named: Vec<&str> = named.map(|one| &*one.name).chain(user).collect();
+        let what = (code::name(request.code), request.code);
         audit(
             principal.address(),
             principal.user(),
             what,
-            &named(),
+            &named.join(","),
             &Ok(()),
         );
     }

@@ -30,6 +30,7 @@ pub(crate) fn heartbeat(
     let heartbeat = principal.authorize(body::<HeartbeatData>(request)?)?;
     let info = ClientChannelInfo {
         connection: connection.id(),
+        user: principal.user().map(Arc::from),
         peer: connection.peer(),
         client_id: heartbeat.client_id.as_str().into(),
         language: request.language,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::access::AclCheckRequest;
 use broker_core::node::settings::BrokerSettings;
 use config::broker::{BrokerConfig, ConfigSource, SetConfigKeyOutcome, find_key};
 use config::key::ConfigKeyMutability;
@@ -10,6 +11,7 @@ use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult};
+use crate::authorization::Principal;
 
 /// Keys that no request may change, in addition to those of `configBlackList`.
 const CONFIG_BLACK_LIST: &[&str] = &[
@@ -52,13 +54,14 @@ pub(crate) fn get_broker_config(
 }
 
 /// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Dynamic keys take effect at
-/// once; the others are only written to the file and need a restart. The function writes a file, so
-/// it may block.
+/// once; the others are only written to the file and need a restart, and a super user. The function
+/// writes a file, so it may block.
 ///
 /// A successful response can have a remark, for example that a key needs a restart or that the file
 /// could not be written.
 pub(crate) fn update_broker_config(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let properties = Properties::parse(&request.body)
@@ -100,6 +103,14 @@ pub(crate) fn update_broker_config(
                 remarks.push(format!("{} is not a key of this broker", property.key))
             }
         }
+    }
+    // Access control, paths and the addresses of servers are among these keys.
+    if let Some((key, _)) = at_start.first() {
+        let wanted = || AclCheckRequest {
+            super_user: true,
+            ..AclCheckRequest::default()
+        };
+        principal.check(request.code, wanted, || (*key).to_owned())?;
     }
     // Checks ranges and combinations of values. An error in a key that this request does not change
     // is ignored.

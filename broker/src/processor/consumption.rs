@@ -16,7 +16,7 @@ use protocol::{RemotingCommand, response_code};
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
-const TOPIC_LIST_SEPARATOR: char = ';';
+pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
 /// Most entries in one response to QUERY_CONSUME_QUEUE, whatever the request asks for.
 const MAX_QUEUE_ENTRIES: i32 = 4096;
 

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::metadata::subscription::validate_group;
 use protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupList};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
 };
 use super::topics::delete_topics;
+use crate::authorization::Authorizer;
 use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
 use crate::messaging::subscription::READ_FORBIDDEN_BIT;
@@ -31,6 +33,16 @@ fn checked(
     }
     if let Some(current) = broker.metadata.groups.find(&config.group_name) {
         config.attributes.clone_from(&current.attributes);
+    } else if Authorizer::of(broker).is_some() {
+        let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", config.group_name);
+        if broker
+            .metadata
+            .is_retry_topic_of_other(&topic, &config.group_name)
+        {
+            return Err(invalid(format!(
+                "the topic {topic} holds retries of another group: choose another name, or delete that topic first"
+            )));
+        }
     }
     Ok(config)
 }

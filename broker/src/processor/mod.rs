@@ -114,7 +114,7 @@ pub struct RequestDispatcher {
 }
 
 impl RequestDispatcher {
-    /// Authenticates a request, and authorizes it unless its handler does.
+    /// Finds out who has sent a request.
     #[inline]
     fn admit(
         &self,
@@ -126,12 +126,24 @@ impl RequestDispatcher {
             return Ok(Principal::unrestricted(connection.peer()));
         };
         let principal = access::authenticate(guard, connection, &mut local.principal, request)?;
-        let groups = &self.context.state.metadata.groups;
-        access::check(guard, &principal, request, &|name| {
-            groups.find(name).is_some()
-        })?;
         connection.set_identified();
         Ok(principal)
+    }
+
+    /// Decodes a request of the table of routes, and authorizes it unless its handler does.
+    fn decode(
+        &self,
+        principal: &Principal,
+        request: &RemotingRequestView<'_>,
+    ) -> Result<RemotingCommand, RequestError> {
+        let command = request.to_command();
+        if let Some(guard) = &self.authorizer {
+            let groups = &self.context.state.metadata.groups;
+            access::check(guard, principal, &command, &|name| {
+                groups.find(name).is_some()
+            })?;
+        }
+        Ok(command)
     }
 }
 
@@ -169,7 +181,7 @@ impl RemotingService for RequestDispatcher {
                 let broker = &self.context.state;
                 let config = local.config.get_or_insert_with(|| broker.node.config());
                 let from = (connection, &local.quota_slots);
-                let served = subscription::check(broker, connection, config, &request)
+                let served = subscription::check(broker, connection, principal, config, &request)
                     .and_then(|job| quotas::serve_pull(broker, from, principal, job, out));
                 if let Err(refused) = served {
                     refused.write(&request, out);
@@ -208,7 +220,12 @@ impl RemotingService for RequestDispatcher {
                     out,
                 );
             }
-            _ => dispatch(&self.context, connection, principal, &request, out),
+            _ => match self.decode(principal, &request) {
+                Ok(command) => {
+                    dispatch(&self.context, connection, principal, &request, command, out)
+                }
+                Err(refused) => refused.write_send(&self.context.state, &request, out),
+            },
         }
     }
 
@@ -237,6 +254,7 @@ fn dispatch(
     connection: &Arc<Connection>,
     principal: &Principal,
     request: &RemotingRequestView<'_>,
+    command: RemotingCommand,
     out: &mut BytesMut,
 ) {
     let broker = &context.state;
@@ -254,20 +272,17 @@ fn dispatch(
     });
     match route.serve {
         RequestCodeHandler::Inline(serve) => {
-            let response = serve(broker, &request.to_command());
+            let response = serve(broker, &command);
             let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
         RequestCodeHandler::Client(serve) => {
-            let reply = reply_to(
-                request,
-                serve(broker, connection, principal, &request.to_command()),
-            );
+            let reply = reply_to(request, serve(broker, connection, principal, &command));
             respond_after_metadata(broker, connection, request, reply, before, out);
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
-            serve_blocking(broker, connection, route, request, out, move |r| {
+            serve_blocking(broker, connection, route, request, command, out, move |r| {
                 let response = serve(&state, r)?;
                 if let Some(before) = before {
                     state
@@ -281,13 +296,13 @@ fn dispatch(
         }
         RequestCodeHandler::Authorizing(serve) => {
             let (state, principal) = (Arc::clone(broker), principal.clone());
-            serve_blocking(broker, connection, route, request, out, move |r| {
+            serve_blocking(broker, connection, route, request, command, out, move |r| {
                 serve(&state, &principal, r)
             });
         }
         RequestCodeHandler::Commanding(serve) => {
             let context = Arc::clone(context);
-            serve_blocking(broker, connection, route, request, out, move |r| {
+            serve_blocking(broker, connection, route, request, command, out, move |r| {
                 serve(&context, r)
             });
         }
@@ -297,7 +312,7 @@ fn dispatch(
                 return busy().write(request, out);
             };
             let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
-            let (principal, command) = (principal.clone(), request.to_command());
+            let principal = principal.clone();
             tokio::spawn(async move {
                 let _in_flight = in_flight;
                 let answer = ask(state, principal, command.clone()).await;
@@ -368,13 +383,14 @@ fn serve_blocking(
     connection: &Arc<Connection>,
     route: &'static RequestDispatchEntry,
     request: &RemotingRequestView<'_>,
+    command: RemotingCommand,
     out: &mut BytesMut,
     serve: impl FnOnce(&RemotingCommand) -> RequestHandlerResult + Send + 'static,
 ) {
     let Some(in_flight) = reserve_memory(&broker.node.memory, route, request.frame_len) else {
         return busy().write(request, out);
     };
-    let (asking, command) = (Arc::clone(connection), request.to_command());
+    let asking = Arc::clone(connection);
     let memory = broker.node.memory.clone();
     let taken = broker.pools.blocking.run(move || {
         let _in_flight = in_flight;

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::access::AclActionSet;
 use bytes::{Bytes, BytesMut};
 use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult};
+use crate::authorization::Principal;
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
@@ -75,14 +77,12 @@ pub(crate) fn query_message(
 /// Returns the record at the offset in the message id. The host in the id is ignored.
 pub(crate) fn view_message_by_id(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let offset = request.ext("offset").unwrap_or_default();
-    let record = offset
-        .parse()
-        .ok()
-        .and_then(|position| broker.store.record_at(position));
-    match record {
+    let needs = (request.code, AclActionSet::SUB.or(AclActionSet::GET));
+    match principal.read_message(broker, needs, None, offset.parse().unwrap_or(-1))? {
         Some(record) => Ok(RemotingCommand::response(response_code::SUCCESS).with_body(record)),
         None => Err(RequestError::system_error(format!(
             "can not find message by the offset, {offset}"

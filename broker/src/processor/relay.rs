@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::access::AclActionSet;
 use protocol::body::GetConsumerStatusBody;
 use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::message::MessageId;
@@ -17,6 +18,7 @@ use remoting::{Connection, InvokeError};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
 use super::reset_offset::VERSION_WITH_RESET;
+use crate::authorization::{Authorizer, Principal};
 
 /// First client version that can answer these requests (V3_1_8_SNAPSHOT).
 const VERSION_WITH_RELAYS: i32 = 62;
@@ -37,6 +39,7 @@ pub(crate) async fn get_consumer_running_info(
 /// message itself.
 pub(crate) async fn consume_message_directly(
     broker: Arc<BrokerState>,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     const FIELDS: &[&str] = &[
@@ -49,11 +52,28 @@ pub(crate) async fn consume_message_directly(
     ];
     let id = request.text("msgId")?;
     let offset = MessageId::parse(id)
-        .and_then(|id| u64::try_from(id.offset).ok())
-        .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?;
-    let store = Arc::clone(&broker.store);
-    let Ok(Some(record)) = tokio::task::spawn_blocking(move || store.record_at(offset)).await
-    else {
+        .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?
+        .offset;
+    let (state, needs) = (Arc::clone(&broker), (request.code, AclActionSet::SUB));
+    let group = request.text("consumerGroup")?.to_owned();
+    let members = broker.clients.consumers.group(&group);
+    let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
+    let read = tokio::task::spawn_blocking(move || {
+        let Some(record) = principal.read_message(&state, needs, Some(&group), offset)? else {
+            return Ok(None);
+        };
+        // The consumer's user needs the same permission.
+        if let Some((guard, consumer)) = Authorizer::of(&state).zip(consumer) {
+            Principal::of_client(Some(&guard), &consumer).read_message(
+                &state,
+                needs,
+                Some(&group),
+                offset,
+            )?;
+        }
+        Ok::<_, RequestError>(Some(record))
+    });
+    let Some(record) = read.await.unwrap_or(Ok(None))? else {
         return Err(RequestError::system_error(format!(
             "can not find message by the offset, {offset}"
         )));

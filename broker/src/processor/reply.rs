@@ -11,19 +11,24 @@ use std::time::{Duration, Instant};
 
 use admin::AdminClient;
 use broker_core::BrokerState;
-use broker_core::metadata::topic::{Topic, perm};
+use broker_core::metadata::topic::perm;
+use broker_core::quota::ConnectionQuotaSlots;
 use protocol::header::{
     ReplyMessageRequestHeader, SendMessageRequestHeader, SendMessageRequestHeaderV2,
     SendMessageResponseHeader,
 };
 use protocol::message::{MessageId, find_property, property, set_property};
-use protocol::{RemotingCommand, request_code, response_code};
+use protocol::send::SendHeader;
+use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use remoting::Connection;
 
 use super::handler::{RequestError, RequestHandlerResult};
+use crate::authorization::Principal;
 use crate::messaging::forward::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
-use crate::messaging::inner::{InnerMessage, put_message};
-use crate::messaging::properties::strip_broker_properties;
+use crate::messaging::put::{
+    AppendedMessage, MessageAppender, ProducerSendRequest, PutMessageBuffers,
+};
+use crate::messaging::quotas::SendPacing;
 
 /// Upstream's patience with the producer.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,9 +43,10 @@ const NOT_FOUND: &str = " not found.";
 /// SEND_REPLY_MESSAGE (324, 325).
 pub(crate) async fn send_reply_message(
     broker: Arc<BrokerState>,
-    from: SocketAddr,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
+    let from = principal.address();
     let header = header(&request)?;
     broker
         .accepts_sends()
@@ -72,8 +78,11 @@ pub(crate) async fn send_reply_message(
     if broker.node.config().store_reply_message_enable && !passed_on {
         let state = Arc::clone(&broker);
         let stored =
-            tokio::task::spawn_blocking(move || store(&state, from, &topic, &header, &request));
-        if let Ok(Some((id, queue_offset))) = stored.await {
+            tokio::task::spawn_blocking(move || store(&state, &principal, &header, &request));
+        if let Ok(Some((id, queue_offset, delay))) = stored.await {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             response.msg_id = id.to_string();
             response.queue_offset = queue_offset;
         }
@@ -221,46 +230,53 @@ async fn forward(
     None
 }
 
-/// Keeps the reply in its topic. It has reached its producer, or not: a failure here changes
-/// nothing about that.
+/// Sends the reply to its topic. It has reached its producer, or not: a failure here changes
+/// nothing about that. Blocks.
+///
+/// Returns its id, its queue offset, and how long a quota delays the response.
 fn store(
-    broker: &BrokerState,
-    from: SocketAddr,
-    topic: &Topic,
-    header: &SendMessageRequestHeader,
+    broker: &Arc<BrokerState>,
+    principal: &Principal,
+    reply: &SendMessageRequestHeader,
     request: &RemotingCommand,
-) -> Option<(MessageId, i64)> {
-    // A reply is a producer's message, so it must not use the disk's reserve.
-    broker.store.writable().ok()?;
-    let mut properties = header.properties.clone().unwrap_or_default().into_bytes();
-    strip_broker_properties(&mut properties).ok()?;
-    let message = InnerMessage {
-        topic,
-        queue_id: header
-            .queue_id
-            .min(topic.config.write_queue_nums - 1)
-            .max(0),
-        flag: header.flag,
-        sys_flag: header.sys_flag,
-        born_timestamp: header.born_timestamp,
-        born_host: from,
-        reconsume_times: header.reconsume_times.unwrap_or(0),
-        prepared_transaction_offset: 0,
+) -> Option<(MessageId, i64, Duration)> {
+    let mut header = SendHeader::default();
+    header.topic = reply.topic.as_str().into();
+    header.queue_id = reply.queue_id;
+    header.sys_flag = reply.sys_flag;
+    header.born_timestamp = reply.born_timestamp;
+    header.flag = reply.flag;
+    header.reconsume_times = reply.reconsume_times.unwrap_or(0);
+    header.properties = EscapedHeaderText::plain(reply.properties.as_deref()?.as_bytes());
+    let sent = ProducerSendRequest {
+        code: request.code,
+        header: &header,
         body: &request.body,
-        properties: &String::from_utf8_lossy(&properties),
-        delay_level: 0,
+        batch: false,
+        limits_retries: false,
+        in_flight: 0,
+        quota_slots: &ConnectionQuotaSlots::default(),
+        pacing: SendPacing::DelayedResponse,
     };
-    match put_message(broker, &message) {
-        Ok(appended) => Some((
-            MessageId {
-                host: broker.node.store_host(),
-                offset: i64::try_from(appended.phy_offset).ok()?,
-            },
-            appended.queue_offset,
-        )),
-        Err(error) => {
-            tracing::warn!(topic = topic.name(), %error, "a reply was not stored");
-            None
-        }
-    }
+    let appender = MessageAppender {
+        broker,
+        config: &broker.node.config(),
+        table: &broker.metadata.topics.table(),
+    };
+    let era = broker.acks.epoch();
+    let sent = principal.authorize(sent).ok()?;
+    let stored = appender.put(&mut PutMessageBuffers::default(), &sent);
+    let AppendedMessage {
+        appended, delay, ..
+    } = stored
+        .inspect_err(|why| tracing::debug!(topic = reply.topic, ?why, "a reply was not stored"))
+        .ok()?;
+    broker.store.drive();
+    let id = MessageId {
+        host: broker.node.store_host(),
+        offset: i64::try_from(appended.phy_offset).ok()?,
+    };
+    broker
+        .wait_written(appended.end, era)
+        .then_some((id, appended.queue_offset, delay))
 }

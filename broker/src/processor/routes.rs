@@ -184,18 +184,18 @@ impl RequestDispatchEntry {
 const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::QUERY_MESSAGE, query_message::query_message)
         .needs(RequiredPermission::topic(A::SUB.or(A::GET))),
-    RequestDispatchEntry::blocking(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
-        .needs(RequiredPermission::topic(A::GET)),
+    RequestDispatchEntry::authorizing(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
+        .needs(RequiredPermission::topic(A::GET).if_named()),
     RequestDispatchEntry::authorizing(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
     ),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::authorizing(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
     )
     .on_master()
-    .needs(RequiredPermission::topic(A::UPDATE)),
+    .needs(RequiredPermission::topic(A::UPDATE).admin_only()),
     RequestDispatchEntry::client(code::HEART_BEAT, client_manage::heartbeat)
         .wait_for_metadata()
         .needs(RequiredPermission::TYPED),
@@ -260,14 +260,14 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
         .needs(RequiredPermission::topic(A::DELETE).admin_only()),
     RequestDispatchEntry::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
-        .needs(RequiredPermission::topic(A::LIST)),
+        .needs(RequiredPermission::topic(A::LIST).on_all()),
     RequestDispatchEntry::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::inline(
         code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER,
         topics::get_system_topic_list,
     )
-    .needs(RequiredPermission::cluster(A::GET)),
+    .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
@@ -326,7 +326,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::blocking(code::GET_CONSUME_STATS, consumption::get_consume_stats)
-        .needs(RequiredPermission::both(A::GET)),
+        .needs(RequiredPermission::both(A::GET).if_named()),
     RequestDispatchEntry::blocking(
         code::GET_BROKER_CONSUME_STATS,
         consumption::get_broker_consume_stats,
@@ -372,15 +372,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .on_master()
     .wait_for_metadata()
-    .needs(RequiredPermission::both(A::UPDATE)),
+    .needs(RequiredPermission::both(A::UPDATE).admin_only()),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
-        Box::pin(reply::send_reply_message(b, from.address(), r))
+        Box::pin(reply::send_reply_message(b, from, r))
     })
-    .needs(RequiredPermission::topic(A::PUB).for_users()),
+    .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
-        Box::pin(reply::send_reply_message(b, from.address(), r))
+        Box::pin(reply::send_reply_message(b, from, r))
     })
-    .needs(RequiredPermission::topic(A::PUB).for_users()),
+    .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
     })
@@ -389,15 +389,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
         Box::pin(relay::get_consumer_running_info(b, r))
     })
     .needs(RequiredPermission::group(A::GET)),
-    RequestDispatchEntry::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, _, r| {
-        Box::pin(relay::consume_message_directly(b, r))
+    RequestDispatchEntry::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, from, r| {
+        Box::pin(relay::consume_message_directly(b, from, r))
     })
     .needs(RequiredPermission::both(A::SUB).if_named()),
     RequestDispatchEntry::commanding(
         code::GET_BROKER_RUNTIME_INFO,
         runtime_info::get_broker_runtime_info,
     )
-    .needs(RequiredPermission::cluster(A::GET)),
+    .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
         .on_master()
         .needs(RequiredPermission::cluster(A::GET)),
@@ -407,11 +407,11 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::inline(code::GET_BROKER_CONFIG, config::get_broker_config)
-        .needs(RequiredPermission::cluster(A::GET)),
-    RequestDispatchEntry::blocking(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
+        .needs(RequiredPermission::cluster(A::GET).for_users()),
+    RequestDispatchEntry::authorizing(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::inline(code::GET_BROKER_HA_STATUS, slave_sync::get_broker_ha_status)
-        .needs(RequiredPermission::cluster(A::GET)),
+        .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::blocking(
         code::CLEAN_EXPIRED_CONSUMEQUEUE,
         maintenance::clean_expired_consume_queue,
@@ -437,7 +437,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {
         Ok(peer::exchange_ha_info(broker, request))
     })
-    .needs(RequiredPermission::cluster(A::UPDATE)),
+    .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::inline(
         code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG,
         cold_data::update_group_config,
@@ -453,7 +453,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
         .needs(RequiredPermission::cluster(A::UPDATE)),
     RequestDispatchEntry::commanding(code::DLEDGER_STATUS, dledger::get_status)
-        .needs(RequiredPermission::cluster(A::GET)),
+        .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::commanding(
         code::DLEDGER_TRANSFER_LEADERSHIP,
         dledger::transfer_leadership,
@@ -533,7 +533,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
-    .needs(RequiredPermission::ACCOUNT),
+    .needs(RequiredPermission::both(A::SUB).in_body(access::of_assignment)),
     RequestDispatchEntry::blocking(
         code::SET_MESSAGE_REQUEST_MODE,
         assignment::set_message_request_mode,
@@ -549,11 +549,9 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::both(A::GET)),
 ];
 
-/// What the request with this code needs, if access control is on. `RequestDispatcher::request`
-/// serves the first ones itself.
+/// What the request with this code needs, if access control is on.
 pub(super) fn needs(request: i32) -> RequiredPermission {
     match request {
-        code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => RequiredPermission::both(A::SUB),
         _ if SERVED_DIRECTLY.contains(&request) => RequiredPermission::TYPED,
         _ => RequestDispatchEntry::of(request)
             .map_or(RequiredPermission::ACCOUNT, |route| route.needs),
@@ -602,18 +600,14 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use broker_core::access::users::User;
-    use broker_core::config_file::ConfigFileWriter;
-    use broker_core::metadata::committer::LocalMetadataCommitter;
-    use broker_core::metadata::users::UserManager;
-    use broker_core::node::settings::AuthSettings;
 
     use super::*;
     use crate::authorization::Authorizer;
     use crate::processor::{ConnectionState, RequestDispatcher};
 
     /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on
-    /// the topic is needed, `G` one on the group, `A` only administrators. For all others a valid
-    /// signature is enough.
+    /// the topic is needed, `G` one on the group, nothing a valid signature. All others are only
+    /// for administrators.
     const NEEDED: &[(i32, &str)] = &[
         (code::SEND_MESSAGE, "T"),
         (code::SEND_MESSAGE_V2, "T"),
@@ -638,44 +632,50 @@ mod tests {
         (code::LOCK_BATCH_MQ, "TG"),
         (code::UNLOCK_BATCH_MQ, "TG"),
         (code::CONSUME_MESSAGE_DIRECTLY, "TG"),
-        (code::UPDATE_AND_CREATE_TOPIC, "A"),
-        (code::UPDATE_AND_CREATE_TOPIC_LIST, "A"),
-        (code::DELETE_TOPIC_IN_BROKER, "A"),
-        (code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, "A"),
-        (code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, "A"),
-        (code::DELETE_SUBSCRIPTIONGROUP, "A"),
-        (code::UPDATE_BROKER_CONFIG, "A"),
-        (code::UPDATE_AND_CREATE_ACL_CONFIG, "A"),
-        (code::DELETE_ACL_CONFIG, "A"),
-        (code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG, "A"),
-        (code::DLEDGER_TRANSFER_LEADERSHIP, "A"),
-        (code::DLEDGER_ADD_MEMBER, "A"),
-        (code::DLEDGER_REMOVE_MEMBER, "A"),
-        (code::AUTH_CREATE_USER, "A"),
-        (code::AUTH_UPDATE_USER, "A"),
-        (code::AUTH_DELETE_USER, "A"),
-        (code::AUTH_GET_USER, "A"),
-        (code::AUTH_LIST_USER, "A"),
-        (code::AUTH_CREATE_ACL, "A"),
-        (code::AUTH_UPDATE_ACL, "A"),
-        (code::AUTH_DELETE_ACL, "A"),
-        (code::AUTH_GET_ACL, "A"),
-        (code::AUTH_LIST_ACL, "A"),
-        (peer::HA_PEER_INFO, "A"),
-        (peer::HA_FOLLOW, "A"),
-        (peer::HA_CHECKSUMS, "A"),
-        (metadata_sync::ALL_USERS, "A"),
+        (code::VIEW_MESSAGE_BY_ID, "T"),
+        (code::SEARCH_OFFSET_BY_TIMESTAMP, "T"),
+        (code::GET_MAX_OFFSET, "T"),
+        (code::GET_MIN_OFFSET, "T"),
+        (code::GET_EARLIEST_MSG_STORETIME, "T"),
+        (code::GET_TOPIC_CONFIG, "T"),
+        (code::GET_TOPIC_STATS_INFO, "T"),
+        (code::QUERY_TOPIC_CONSUME_BY_WHO, "T"),
+        (code::QUERY_CORRECTION_OFFSET, "T"),
+        (code::SEND_REPLY_MESSAGE, "T"),
+        (code::SEND_REPLY_MESSAGE_V2, "T"),
+        (code::GET_SUBSCRIPTIONGROUP_CONFIG, "G"),
+        (code::GET_CONSUMER_CONNECTION_LIST, "G"),
+        (code::QUERY_TOPICS_BY_CONSUMER, "G"),
+        (code::GET_CONSUMER_RUNNING_INFO, "G"),
+        (code::GET_CONSUME_STATS, "TG"),
+        (code::QUERY_SUBSCRIPTION_BY_CONSUMER, "TG"),
+        (code::QUERY_CONSUME_TIME_SPAN, "TG"),
+        (code::CLONE_GROUP_OFFSET, "TG"),
+        (code::QUERY_CONSUME_QUEUE, "TG"),
+        (code::INVOKE_BROKER_TO_RESET_OFFSET, "TG"),
+        (code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, "TG"),
+        (code::QUERY_ASSIGNMENT, "TG"),
+        (code::POLLING_INFO, "TG"),
+        (code::CHECK_CLIENT_CONFIG, ""),
+        (code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER, ""),
+        (code::GET_BROKER_RUNTIME_INFO, ""),
+        (code::GET_BROKER_CONFIG, ""),
+        (code::GET_BROKER_HA_STATUS, ""),
+        (code::DLEDGER_STATUS, ""),
     ];
 
     /// A request with this code that names a topic and a group.
     fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
-        let letter = matches!(request, code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE);
+        let letter = matches!(
+            request,
+            code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
+        );
         let queue = format!(r#"{{"brokerName":"b","queueId":0,"topic":"{topic}"}}"#);
         RemotingCommand::request(request)
             .with_ext(if letter { "b" } else { "topic" }, topic)
             .with_ext("consumerGroup", group)
             .with_body(format!(
-                r#"{{"clientID":"c","clientId":"c","consumerGroup":"{group}","mqSet":[{queue}],"acks":[{{"t":"{topic}","c":"{group}"}}],"consumerDataSet":[{{"groupName":"{group}","subscriptionDataSet":[{{"topic":"{topic}"}}]}}]}}"#
+                r#"{{"clientID":"c","clientId":"c","topic":"{topic}","consumerGroup":"{group}","mqSet":[{queue}],"acks":[{{"t":"{topic}","c":"{group}"}}],"consumerDataSet":[{{"groupName":"{group}","subscriptionDataSet":[{{"topic":"{topic}"}}]}}]}}"#
             ))
     }
 
@@ -690,9 +690,9 @@ mod tests {
     }
 
     impl GuardedBroker {
-        async fn start(guard: Authorizer) -> Self {
+        async fn start(change: impl FnOnce(&mut crate::BrokerConfig)) -> Self {
             let directory = tempfile::tempdir().unwrap();
-            let config = crate::BrokerConfig {
+            let mut config = crate::BrokerConfig {
                 bind_address: "127.0.0.1".to_owned(),
                 listen_port: 0,
                 http_port: 0,
@@ -702,6 +702,7 @@ mod tests {
                 auto_create_subscription_group: false,
                 ..crate::BrokerConfig::default()
             };
+            change(&mut config);
             let settings = crate::BrokerSettings::new(config).unwrap();
             let running = crate::Broker::start(settings).await.unwrap();
             let dispatcher = Arc::new(RequestDispatcher {
@@ -709,7 +710,7 @@ mod tests {
                     state: Arc::clone(&running.state),
                     group: std::sync::OnceLock::new(),
                 }),
-                authorizer: Some(guard),
+                authorizer: Authorizer::of(&running.state),
                 vip_channel: false,
             });
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -788,6 +789,8 @@ mod tests {
             let admitted =
                 self.dispatcher
                     .admit(&Connection::detached(here, here), local, &request);
+            let admitted =
+                admitted.and_then(|principal| self.dispatcher.decode(&principal, &request));
             assert_eq!(admitted.is_ok(), self.refusals() == before);
         }
     }
@@ -796,7 +799,7 @@ mod tests {
     fn with_required_fields(mut request: RemotingCommand) -> RemotingCommand {
         let group = request.ext("consumerGroup").unwrap_or("own").to_owned();
         let fields = "e queueId offset extraInfo maxMsgNums invisibleTime pollTime bornTime initMode \
-            producerGroup tranStateTableOffset commitLogOffset commitOrRollback";
+            producerGroup tranStateTableOffset commitLogOffset commitOrRollback queueOffset sysFlag";
         for (name, value) in fields
             .split(' ')
             .map(|name| (name, "0"))
@@ -815,7 +818,7 @@ mod tests {
     /// cluster; `S` a super user.
     const STRICTER: &[(i32, &str, &str)] = &[
         (code::UPDATE_AND_CREATE_TOPIC_LIST, "T", "Create"),
-        (code::GET_ALL_TOPIC_CONFIG, "T", "List"),
+        (code::GET_ALL_TOPIC_CONFIG, "", "List"),
         (code::UPDATE_BROKER_CONFIG, "C", "Update"),
         (code::GET_BROKER_CONFIG, "C", "Get"),
         (code::GET_BROKER_RUNTIME_INFO, "C", "Get"),
@@ -845,6 +848,9 @@ mod tests {
         (code::GET_COLD_DATA_FLOW_CTR_INFO, "C", "Get"),
         (code::SET_COMMITLOG_READ_MODE, "C", "Update"),
         (code::BATCH_ACK_MESSAGE, "TG", "Sub"),
+        (code::QUERY_ASSIGNMENT, "TG", "Sub"),
+        // Upstream needs `Update` on the cluster. It names an address to which the broker signs in.
+        (code::EXCHANGE_BROKER_HA_INFO, "S", ""),
     ];
 
     /// The row of a request that needs this.
@@ -878,19 +884,20 @@ mod tests {
             let user = User::create(&info).unwrap();
             user.granted(&acl.policies).unwrap()
         }));
-        let directory = tempfile::tempdir().unwrap();
-        let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let settings = AuthSettings {
-            users,
-            authorizes: true,
-            ..AuthSettings::default()
-        };
-        let path = directory.path().join("users.json");
-        let files = Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver)));
-        let clock = Arc::new(store::SystemClock);
-        let users = UserManager::load(path, settings, saver, clock, files).unwrap();
-        let guard = Authorizer::Users(Arc::new(users), requests::CLUSTER.into());
-        let broker = GuardedBroker::start(guard).await;
+        let broker = GuardedBroker::start(|config| {
+            (config.authentication_enabled, config.authorization_enabled) = (true, true);
+            config.broker_cluster_name = requests::CLUSTER.to_owned();
+            let first = r#"{"username":"first","password":"of-the-cluster"}"#;
+            config.init_authentication_user = ::config::key::Redacted(first.to_owned());
+        })
+        .await;
+        broker
+            .running
+            .state
+            .metadata
+            .users
+            .add_missing(users)
+            .unwrap();
 
         let mut lines = recorded.lines();
         assert_eq!(lines.next(), Some(&*requests::title()));
@@ -922,13 +929,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let accounts = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [own=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
         std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
-        let acl = broker_core::access::plain::PlainAcl::open(directory.path()).unwrap();
-        let guard = Authorizer::Plain(Arc::new(acl));
-        let broker = GuardedBroker::start(guard).await;
+        let broker = GuardedBroker::start(|config| {
+            config.acl_enable = true;
+            config.acl_config_path = directory.path().to_string_lossy().into_owned();
+        })
+        .await;
         let left_out = NOT_SERVED.iter().map(|(code, _)| *code);
         for request in served().chain(SERVED_DIRECTLY).chain(left_out) {
             let needed = NEEDED.iter().find(|(code, _)| *code == request);
-            let needed = needed.map_or("", |(_, needed)| needed);
+            let is_served = NOT_SERVED.iter().all(|(code, _)| *code != request);
+            let needed = needed.map_or(if is_served { "A" } else { "" }, |(_, needed)| needed);
             let administers = needed.contains('A');
             for (who, user, secret, topic, group, expected) in [
                 ("anonymous", "", "", "own", "own", false),

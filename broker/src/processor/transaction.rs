@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::access::AclActionSet;
 use broker_core::ack::SendAckPayload;
 use bytes::BytesMut;
 use protocol::RemotingCommand;
@@ -107,12 +108,13 @@ fn decode(request: &RemotingRequestView<'_>) -> Result<EndTransactionRequest, Re
 /// usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
 pub(crate) fn resume_check_half_message(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let id = request.text("msgId")?;
-    let record = MessageId::parse(id)
-        .and_then(|id| u64::try_from(id.offset).ok())
-        .and_then(|position| broker.store.record_at(position));
+    let position = MessageId::parse(id).map_or(-1, |id| id.offset);
+    let needs = (request.code, AclActionSet::UPDATE);
+    let record = principal.read_message(broker, needs, None, position)?;
     let record = record
         .as_deref()
         .and_then(|bytes| MessageRecordView::parse(bytes).ok());

@@ -62,7 +62,7 @@ const PULL: HeaderFields = &[
 ];
 
 /// The fields of a valid request, and its body.
-fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
+pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
     let fields: HeaderFields = match code {
         code::SEND_MESSAGE | code::SEND_REPLY_MESSAGE => SEND,
         code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => SEND_V2,

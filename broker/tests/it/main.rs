@@ -26,4 +26,5 @@ mod replies;
 mod state_log;
 mod support;
 mod taken_over;
+mod tenants;
 mod users;

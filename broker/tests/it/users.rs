@@ -232,3 +232,80 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
         promoted.shutdown().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_super_user_changes_keys_that_need_a_restart() {
+    let builder = harness::TestBroker::builder().config_file("");
+    let rig = builder.config(|config| *config = secured(config.clone()));
+    let rig = rig.start().await;
+    let (root, at) = admin(&rig.broker, "root", "first");
+    root.create_user(&at, &user("tuner", "secret"))
+        .await
+        .unwrap();
+    let may_update = acl("tuner", &[("Cluster:*", "Update", "Allow")]);
+    root.grant(&at, &may_update).await.unwrap();
+    let [tuner, root] = [("tuner", "secret"), ("root", "first")]
+        .map(|(user, password)| client(&rig.broker, user, password));
+    let update =
+        |line: &'static str| RemotingCommand::request(code::UPDATE_BROKER_CONFIG).with_body(line);
+    assert_eq!(refusal(&tuner, update("defaultQueryMaxNum=16")).await, "");
+    for line in [
+        "authorizationWhitelist=30",
+        "namesrvAddr=127.0.0.1:1",
+        "haMasterAddress=127.0.0.1:1",
+        "storePathRootDir=/store",
+    ] {
+        let said = refusal(&tuner, update(line)).await;
+        assert!(said.contains("only super users"), "{line}: {said}");
+        assert_eq!(refusal(&root, update(line)).await, "", "{line}");
+    }
+    rig.stop().await;
+}
+
+/// Keeps the requests that it gets.
+#[derive(Default)]
+struct RecordingNameServer(parking_lot::Mutex<Vec<RemotingCommand>>);
+
+impl remoting::RemotingService for RecordingNameServer {
+    type ConnectionState = ();
+
+    fn request(
+        &self,
+        _: &Arc<remoting::Connection>,
+        (): &mut (),
+        request: remoting::RemotingRequestView<'_>,
+        out: &mut ::bytes::BytesMut,
+    ) {
+        self.0.lock().push(request.to_command());
+        let body = r#"{"brokerAddrTable":{},"clusterAddrTable":{}}"#;
+        let response = RemotingCommand::response(response_code::SUCCESS).with_body(body);
+        response.reply_to(&request).encode(out);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_signs_nothing_that_it_sends_to_a_name_server() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let config = BrokerConfig {
+        namesrv_addr: listener.local_addr().unwrap().to_string(),
+        ..secured(small_config(directory.path()))
+    };
+    let name_server = Arc::new(RecordingNameServer::default());
+    let (limits, never) = Default::default();
+    tokio::spawn(remoting::serve(
+        listener,
+        limits,
+        Arc::clone(&name_server),
+        never,
+    ));
+    let broker = start_broker(config).await;
+    broker.state.routes.topic_route("orders").await;
+    let has = |code| name_server.0.lock().iter().any(|asked| asked.code == code);
+    eventually("a registration", async || has(code::REGISTER_BROKER)).await;
+    assert!(has(code::GET_BROKER_CLUSTER_INFO) && has(code::GET_ROUTEINFO_BY_TOPIC));
+    broker.shutdown().await;
+    for asked in &*name_server.0.lock() {
+        assert_eq!(asked.ext("Signature"), None, "{}", code::name(asked.code));
+    }
+}

@@ -2,7 +2,8 @@
 //!
 //! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the
 //! broker's threads are busy or its disk hangs. [`HealthCheck`] provides the content of the
-//! responses. Only its metrics may block. [`serve_requests`] gives other HTTP servers the same limits.
+//! responses. Only its metrics may block. [`serve_requests`] gives other HTTP servers the same
+//! limits.
 
 use std::convert::Infallible;
 use std::io;

@@ -407,6 +407,7 @@ pub(super) mod tests {
     ) -> ClientChannelInfo {
         ClientChannelInfo {
             connection,
+            user: None,
             peer: ([127, 0, 0, 1], 4000).into(),
             client_id: id.into(),
             language: LanguageCode::Java,

@@ -29,6 +29,8 @@ pub struct ClientChannelInfo {
     pub connection: u64,
     pub peer: SocketAddr,
     pub client_id: Arc<str>,
+    /// The user who has signed the heartbeat.
+    pub user: Option<Arc<str>>,
     pub language: LanguageCode,
     pub version: i32,
     /// Time of its last heartbeat, on the monotonic clock.

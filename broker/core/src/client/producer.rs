@@ -15,8 +15,9 @@ pub struct ProducerManager {
 #[derive(Debug, Default)]
 struct ProducerTables {
     groups: HashMap<String, HashMap<u64, ClientChannelInfo>>,
-    /// For request-reply: the newest connection of each client id.
-    connection_of_client: HashMap<Arc<str>, u64>,
+    /// For request-reply: the newest connection of each client id, and its user. No other user gets
+    /// the id while that connection is registered.
+    connection_of_client: HashMap<Arc<str>, (u64, Option<Arc<str>>)>,
 }
 
 impl ProducerManager {
@@ -33,7 +34,11 @@ impl ProducerManager {
         if !members.contains_key(&info.connection) {
             tracing::info!(group, client = %info.client_id, peer = %info.peer, "a producer joined");
         }
-        connection_of_client.insert(Arc::clone(&info.client_id), info.connection);
+        let known = connection_of_client.get(&info.client_id);
+        if known.is_none_or(|(_, user)| *user == info.user) {
+            let newest = (info.connection, info.user.clone());
+            connection_of_client.insert(Arc::clone(&info.client_id), newest);
+        }
         members.insert(info.connection, info);
     }
 
@@ -93,14 +98,20 @@ impl ProducerManager {
         members
     }
 
-    /// The connections of a group's members, starting with member `n`. After the last member the
-    /// count continues with the first.
-    pub fn connections_from(&self, group: &str, n: usize) -> Vec<u64> {
+    /// The connections of a group's eligible members, starting with member `n`. After the last
+    /// member the count continues with the first.
+    pub fn connections_from(
+        &self,
+        group: &str,
+        n: usize,
+        is_eligible: impl Fn(&ClientChannelInfo) -> bool,
+    ) -> Vec<u64> {
         let tables = self.tables.read();
         let Some(members) = tables.groups.get(group) else {
             return Vec::new();
         };
-        let mut connections: Vec<u64> = members.keys().copied().collect();
+        let eligible = members.values().filter(|member| is_eligible(member));
+        let mut connections: Vec<u64> = eligible.map(|member| member.connection).collect();
         connections.sort_unstable();
         let first = n.checked_rem(connections.len()).unwrap_or(0);
         connections.rotate_left(first);
@@ -123,7 +134,7 @@ impl ProducerManager {
             .read()
             .connection_of_client
             .get(client_id)
-            .copied()
+            .map(|(connection, _)| *connection)
     }
 
     pub fn group_online(&self, group: &str) -> bool {
@@ -143,7 +154,7 @@ impl ProducerTables {
             .any(|members| members.contains_key(&connection))
         {
             self.connection_of_client
-                .retain(|_, used| *used != connection);
+                .retain(|_, (used, _)| *used != connection);
         }
     }
 }
@@ -166,8 +177,8 @@ mod tests {
         assert_eq!(producers.expire(Duration::from_millis(1)), [1]);
         assert_eq!(producers.connection_of_client("p1"), None);
         assert_eq!(producers.members("A").len(), 1);
-        assert_eq!(producers.connections_from("A", 7), [2]);
-        assert!(producers.connections_from("B", 7).is_empty());
+        assert_eq!(producers.connections_from("A", 7, |_| true), [2]);
+        assert!(producers.connections_from("B", 7, |_| true).is_empty());
         producers.connection_closed(2);
         assert!(producers.all().is_empty());
     }
