@@ -98,7 +98,6 @@ pub(crate) fn put_message(
     }
     let era = broker.acks.epoch();
     let appended = append_inner(broker, std::slice::from_ref(message))?;
-    broker.store.drive();
     if broker.wait_written(appended.end, era) {
         Ok(appended)
     } else {

@@ -506,7 +506,6 @@ impl TransactionCheckService {
                 return Err(error);
             }
         };
-        self.state.store.drive();
         if !self.state.wait_written(appended.end, era) {
             return Err(PutError::Busy("the log was not written in time"));
         }

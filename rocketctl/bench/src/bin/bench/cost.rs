@@ -63,9 +63,9 @@ impl PerMessageCostMetric {
             Self::PullFromFile => 2_600.0,
             Self::Filter => 1_200.0,
             Self::Waiting => 5.0,
-            Self::GrpcSend => 99_000.0,
-            Self::GrpcReceive => 99_000.0,
-            Self::GrpcAck => 99_000.0,
+            Self::GrpcSend => 85_000.0,
+            Self::GrpcReceive => 40_000.0,
+            Self::GrpcAck => 105_000.0,
             Self::Calls => 4.0,
             // None but for the threads that look around now and then.
             Self::HandOffs => 0.02,
