@@ -26,6 +26,10 @@ use crate::wakeup::poll_until_idle;
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
+/// Limits for requests without messages. A receive has a filter, and the longest of the others is an
+/// acknowledgement of many messages.
+const MAX_RECEIVE_REQUEST_BYTES: usize = 256 << 10;
+const MAX_OTHER_REQUEST_BYTES: usize = 4 << 20;
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
 /// not help.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -201,10 +205,15 @@ async fn handle_call<S: MessagingService>(
     request: hyper::Request<Incoming>,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();
-    // It keeps the memory of its message until the call ends.
-    let mut messages = GrpcRequestStream::new(body, Arc::clone(budget));
     let path = head.uri.path();
     let method = path.strip_prefix(SERVICE).unwrap_or_default();
+    let max_bytes = match method {
+        "SendMessage" => budget.request_bytes,
+        "ReceiveMessage" => MAX_RECEIVE_REQUEST_BYTES,
+        _ => MAX_OTHER_REQUEST_BYTES,
+    };
+    // It keeps the memory of its message until the call ends.
+    let mut messages = GrpcRequestStream::new(body, Arc::clone(budget), max_bytes);
     let from = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
         Ok(from) => from,
         Err(status) if method == "Telemetry" => {
@@ -224,7 +233,10 @@ async fn handle_call<S: MessagingService>(
                 "SendMessage" => GrpcResponseBody::single(&service.send_message(from, messages.single().await?).await),
                 $($name => GrpcResponseBody::single(&Box::pin(service.$method(from, messages.single().await?)).await),)*
                 "ReceiveMessage" => {
-                    let received = Box::pin(service.receive_message(from, messages.single().await?)).await;
+                    let request = messages.single().await?;
+                    // A poll may wait for long, and must not keep others from sending meanwhile.
+                    drop(messages);
+                    let received = Box::pin(service.receive_message(from, request)).await;
                     received.map_or_else(GrpcResponseBody::status, GrpcResponseBody::chunks)
                 }
                 "Telemetry" => GrpcResponseBody::commands(Box::pin(service.telemetry(from, messages)).await?),

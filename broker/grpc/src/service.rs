@@ -43,9 +43,9 @@ impl GrpcCallContext {
         self.text("x-mq-client-version")
     }
 
-    /// The client's address.
+    /// The client's address. An IPv4 client has an IPv4 address, also on a dual-stack socket.
     pub fn peer(&self) -> SocketAddr {
-        *self.peer
+        SocketAddr::new(self.peer.ip().to_canonical(), self.peer.port())
     }
 
     /// Makes `known` refer to this call's connection.
@@ -175,6 +175,16 @@ mod tests {
         ] {
             assert_eq!(read(unsigned), Default::default(), "{unsigned}");
         }
+    }
+
+    #[test]
+    fn an_ipv4_client_has_an_ipv4_address() {
+        let peer = |text: &str| {
+            let call = GrpcCallContext::new(HeaderMap::new(), Arc::new(text.parse().unwrap()));
+            call.peer().to_string()
+        };
+        assert_eq!(peer("[::ffff:10.0.0.1]:7"), "10.0.0.1:7");
+        assert_eq!(peer("[fd00::1]:7"), "[fd00::1]:7");
     }
 
     #[test]

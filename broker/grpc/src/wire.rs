@@ -13,7 +13,7 @@ use futures::{Stream, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
-use memory::{MemoryReservation, SMALL_BYTES, StallDetector};
+use memory::{MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, StallDetector};
 use prost::Message;
 
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
@@ -82,12 +82,15 @@ pub struct GrpcRequestStream {
     budget: Arc<ConnectionBudget>,
     /// For the last message, if it did not arrive in one piece.
     memory: Option<MemoryReservation>,
+    /// Limit for one message.
+    max_bytes: usize,
 }
 
 impl GrpcRequestStream {
-    pub(crate) fn new(body: Incoming, budget: Arc<ConnectionBudget>) -> Self {
+    pub(crate) fn new(body: Incoming, budget: Arc<ConnectionBudget>, max_bytes: usize) -> Self {
         Self {
             body,
+            max_bytes,
             buffer: BytesMut::new(),
             budget,
             memory: None,
@@ -99,7 +102,7 @@ impl GrpcRequestStream {
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, GrpcError> {
         self.memory = None;
         loop {
-            if let Some(message) = take(&mut self.buffer, self.budget.request_bytes)? {
+            if let Some(message) = take(&mut self.buffer, self.max_bytes)? {
                 if self.memory.is_some() {
                     // The buffer would keep the message's allocation.
                     self.buffer = BytesMut::from(&self.buffer[..]);
@@ -175,8 +178,20 @@ impl GrpcRequestStream {
     pub(crate) async fn single<M: Message + Default>(&mut self) -> Result<M, GrpcError> {
         let message = self.next().await?;
         let message = message.ok_or_else(|| GrpcError::internal("the request has no message"))?;
+        let deadline = self
+            .memory
+            .is_some()
+            .then(|| tokio::time::Instant::now() + STALL_TIMEOUT);
         while self.buffer.is_empty() {
-            if !self.read().await? {
+            let goes_on = if let Some(deadline) = deadline {
+                let read = Box::pin(tokio::time::timeout_at(deadline, self.read())).await;
+                read.map_err(|_| {
+                    GrpcError::internal("the request does not end behind its message")
+                })?
+            } else {
+                self.read().await
+            };
+            if !goes_on? {
                 return Ok(message);
             }
         }

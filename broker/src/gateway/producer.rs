@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use broker_core::metadata::topic::Topic;
@@ -47,6 +48,22 @@ struct PendingSend {
     new_topic: Option<Arc<Topic>>,
 }
 
+/// The bytes of a call, which count towards `maxInFlightBytesPerConnection` until it ends.
+struct InFlightBytes<'a>(&'a AtomicUsize, usize);
+
+impl<'a> InFlightBytes<'a> {
+    fn count(total: &'a AtomicUsize, bytes: usize) -> Self {
+        total.fetch_add(bytes, Ordering::Relaxed);
+        Self(total, bytes)
+    }
+}
+
+impl Drop for InFlightBytes<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
 impl GrpcGateway {
     /// Appends all messages, and then waits for them. Returns an entry for each.
     pub(super) async fn send(
@@ -81,6 +98,8 @@ impl GrpcGateway {
                 }
             }
         }
+        let bytes = pending.iter().map(|send| send.bytes).sum();
+        let _in_flight = InFlightBytes::count(&session.in_flight, bytes);
         group_commit::write(broker).await;
         let mut delay = Duration::ZERO;
         for mut send in pending {
@@ -226,7 +245,7 @@ fn append(
             body: &sent.body,
             batch: false,
             limits_retries: false,
-            in_flight: 0,
+            in_flight: session.in_flight.load(Ordering::Relaxed),
             quota_slots: &session.quota_slots,
             pacing: match previous {
                 Some(previous) if previous.topic == name => SendPacing::RestOfBatch,

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -164,6 +164,8 @@ pub(super) struct GrpcSession {
     version: i32,
     /// Cleared while `profile` is locked, so that nothing is registered afterwards.
     is_open: AtomicBool,
+    /// Bytes of its sends that are not answered yet.
+    pub(super) in_flight: AtomicUsize,
     presence: Mutex<GrpcClientPresence>,
     profile: Mutex<GrpcClientProfile>,
     holder: PopLeaseHolder,
@@ -218,6 +220,7 @@ impl GrpcSession {
             language: LanguageCode::from_name(call.language()),
             version: version_number(call.version()).unwrap_or(VERSION),
             is_open: AtomicBool::new(true),
+            in_flight: AtomicUsize::new(0),
             presence: Mutex::default(),
             profile: Mutex::default(),
             holder: holder_of(call.access_key(), call.client_id()),

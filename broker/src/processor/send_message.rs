@@ -81,7 +81,8 @@ pub(super) fn send(
                 queue_ack(local, request, stored, era);
             }
         }
-        Err(SendRejection::Deferred(delay)) => connection.defer_request(delay),
+        // Settings and topics are not kept, because they may change during the wait.
+        Err(SendRejection::Deferred(delay)) => return connection.defer_request(delay),
         Err(SendRejection::Refused(refused)) => {
             broker.node.stats.put_failed();
             refused.write_send(broker, request, out);

@@ -880,10 +880,11 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     fn deadline(&self) -> Instant {
         let idle = self.active + self.config.idle;
         let idle = self.review.map_or(idle, |review| review.min(idle));
-        match (self.draining.or(self.deferred_until), self.partial_since) {
-            (Some(until), _) => until,
-            (None, Some(since)) => idle.min(since + self.config.idle),
-            (None, None) => idle,
+        match (self.draining, self.deferred_until, self.partial_since) {
+            (Some(until), ..) => until,
+            (None, Some(until), _) => self.review.map_or(until, |review| review.min(until)),
+            (None, None, Some(since)) => idle.min(since + self.config.idle),
+            (None, None, None) => idle,
         }
     }
 
@@ -913,10 +914,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.connection.outbox.lock().frames.release_spare();
         let responses = &self.connection.responses;
         let held = [
-            // A deferred request waits for this server, not for its peer.
-            self.input
-                .blocked_pool()
-                .filter(|_| self.deferred_until.is_none()),
+            // Also for a request that is deferred for long.
+            self.input.blocked_pool(),
             self.output.holds_memory().then_some(responses),
         ];
         let mut held = held.into_iter().flatten().peekable();

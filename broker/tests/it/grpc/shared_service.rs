@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use broker_core::replication::replicas::{InSyncPolicy, SlaveReplica};
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::Redacted;
 use harness::send_request;
@@ -262,6 +263,50 @@ async fn a_send_is_answered_as_its_mode_promises() {
         }
         rig.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_sends() {
+    let port = free_port();
+    let builder = TestBroker::builder().config(|config| {
+        config.grpc_server_port = port;
+        config.max_in_flight_bytes_per_connection = 65_536;
+        config.slave_timeout = 600_000;
+    });
+    let rig = builder.start().await;
+    rig.admin.create_topic("T", 1).await;
+    let state = &rig.broker.state;
+    state.update_config(|config| config.broker_role = BrokerRole::SyncMaster);
+    // A slave that is in sync, and acknowledges nothing.
+    let slave = SlaveReplica::new(([127, 0, 0, 1], 1).into(), 0, 0);
+    state.replicas.add(Arc::new(slave));
+    state
+        .replicas
+        .evaluate(0, &InSyncPolicy::new(&state.node.config()));
+    let client = GrpcTestClient::connect(port, "client").await;
+    let other = GrpcTestClient::connect(port, "other").await;
+    // The body is also the message's id, so each send has 40 kB.
+    let body = "a".repeat(20_000);
+    let send = async |client: &GrpcTestClient| {
+        let sent = client.send("T", &body, SystemProperties::default()).await;
+        sent.status.unwrap().code
+    };
+    let waiting =
+        async |sends| eventually("sends wait", async || state.acks.waiting() == sends).await;
+    let codes = tokio::join!(send(&client), send(&client), async {
+        waiting(2).await;
+        assert_eq!(send(&client).await, code::TOO_MANY_REQUESTS);
+        let timeout = async {
+            waiting(3).await;
+            state.acks.give_up_replicated();
+        };
+        tokio::join!(send(&other), timeout).0
+    });
+    assert_eq!(
+        <[i32; 3]>::from(codes),
+        [code::SLAVE_PERSISTENCE_TIMEOUT; 3]
+    );
+    rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -322,6 +322,20 @@ async fn an_unfinished_frame_loses_its_memory_only_if_others_wait_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_that_is_deferred_for_long_loses_its_memory_only_if_others_wait_for_it() {
+    let (memory, config) = small_budget();
+    let mut holder = rig(config.clone(), 1 << 16);
+    let frame = request(DEFERRED, 0, &vec![0; 2 * MIB]).to_frame();
+    holder.peer.write_all(&frame).await.unwrap();
+    tokio::time::sleep(3 * STALL_TIMEOUT).await;
+    assert!(holder.connection.is_open());
+    let began = Instant::now();
+    echo(&mut rig(config, 1 << 16).peer, MIB).await;
+    assert!(!holder.connection.is_open() && began.elapsed() < STALL_TIMEOUT);
+    assert_eq!(memory.requests.evictions(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn unauthenticated_peers_take_no_memory_from_the_others() {
     let (memory, mut config) = small_budget();
     config.authenticates = true;
