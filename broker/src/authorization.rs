@@ -197,8 +197,9 @@ impl Authorizer {
         } = caller;
         // An address in a whitelist of `plain_acl.yml` is trusted to name its account.
         let mut is_verified = self.is_plain();
+        let mut unchecked = Some(is_signed);
         let verify = |secret: &SigningKey| {
-            is_verified = is_signed(secret);
+            is_verified = unchecked.take().is_some_and(|is_signed| is_signed(secret));
             is_verified
         };
         self.authorize(
@@ -209,6 +210,10 @@ impl Authorizer {
             AclCheckRequest::default,
         )
         .map_err(|denied| self.refuse(caller, request, "", denied))?;
+        if let Some(is_signed) = unchecked.filter(|_| !self.is_plain()) {
+            // The request needs no user, but may have one.
+            is_verified = self.metadata.users.authenticate(user, is_signed).is_ok();
+        }
         let user = user.filter(|name| is_verified && !name.is_empty());
         let is_same = |known: &&Principal| {
             known.address == address && known.user() == user && known.has_current_quota()
@@ -463,14 +468,23 @@ impl Principal {
         let Some(identity) = &self.identity else {
             return Ok(());
         };
-        self.decide(code, wanted).map_err(|denied| {
-            let caller = UnverifiedCaller {
-                protocol: identity.protocol,
-                address: self.address,
-                user: self.user(),
-            };
-            identity.authorizer.refuse(caller, code, &named(), denied)
-        })
+        let decided = self.decide(code, wanted);
+        decided.map_err(|denied| self.refuse(identity, code, &named(), denied))
+    }
+
+    fn refuse(
+        &self,
+        identity: &Identity,
+        code: i32,
+        named: &str,
+        denied: AccessDenied,
+    ) -> RequestError {
+        let caller = UnverifiedCaller {
+            protocol: identity.protocol,
+            address: self.address,
+            user: self.user(),
+        };
+        identity.authorizer.refuse(caller, code, named, denied)
     }
 
     /// Whether a request with this code could use the resource. No refusal is counted.
@@ -574,15 +588,23 @@ impl Principal {
             super_user: true,
             ..AclCheckRequest::default()
         };
-        // No whitelist of request codes has this code.
-        self.check(0, as_broker, || "a forwarded request".to_owned())?;
+        let (authorizer, from) = (&identity.authorizer, self.address);
+        // Neither a whitelist of request codes nor `authorizationEnabled=false` exempts from this.
+        let decided = if authorizer.is_plain() {
+            self.decide(0, as_broker)
+        } else {
+            let account = authorizer
+                .metadata
+                .users
+                .authenticate(self.user(), |_| true);
+            account.and_then(|account| account.authorize(from.ip(), &as_broker()))
+        };
+        decided.map_err(|denied| self.refuse(identity, 0, "a forwarded request", denied))?;
         let address = address.parse().map_err(|_| {
             RequestError::system_error(format!("{PRINCIPAL_ADDRESS} is no socket address"))
         })?;
         let user = user.filter(|name| !name.is_empty());
-        Ok(identity
-            .authorizer
-            .principal(ClientProtocol::Forwarded, address, user))
+        Ok(authorizer.principal(ClientProtocol::Forwarded, address, user))
     }
 }
 

@@ -426,6 +426,33 @@ async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_tha
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_super_user_may_name_a_principal_also_if_the_request_needs_no_user() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(BrokerConfig {
+        authentication_enabled: true,
+        migrate_auth_from_v1_enabled: true,
+        authentication_whitelist: request_code::SEND_MESSAGE_V2.to_string(),
+        ..with_accounts(directory.path(), PERMISSIONS)
+    })
+    .await;
+    for (user, secret, expected) in [
+        ("administrator", "secret-2", response_code::SUCCESS),
+        ("administrator", "wrong", response_code::NO_PERMISSION),
+        ("somebody", "secret-1", response_code::NO_PERMISSION),
+    ] {
+        let request =
+            send_request("own", 0, 1, "", b"body").with_ext("principalAddress", "10.1.2.3:4");
+        let response = accounts::client(&broker, user, secret).call(request).await;
+        assert_eq!(
+            response.code, expected,
+            "{user} {secret}: {:?}",
+            response.remark
+        );
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user() {
     let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let names = name_server(directories[2].path()).await;
