@@ -711,11 +711,15 @@ pub(super) async fn recover_metadata(
         metadata.groups.recover_from_slave(groups, whole);
     }
     merge_offsets(broker, vec![offsets]);
-    if let Some((_, delays)) = delays {
-        broker.schedule.recover_from_slave(delays);
-    }
-    if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await {
-        broker.timers.apply_peer_progress(timers);
+    // A slave that has not acted for the master knows no more than the log, and its progress may
+    // be from a part that it has cut off.
+    if !(log.is_attached() && info.logs_state()) {
+        if let Some((_, delays)) = delays {
+            broker.schedule.recover_from_slave(delays);
+        }
+        if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await {
+            broker.timers.apply_peer_progress(timers);
+        }
     }
     if let Some(modes) = modes.filter(|_| whole && !broker.state_log.is_attached()) {
         broker.metadata.request_modes.sync_from_master(modes);

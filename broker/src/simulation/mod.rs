@@ -90,6 +90,23 @@ fn every_history_keeps_the_promises_of_its_mode() {
     panic!("replay with SIMULATION_SEEDS={seed}..{next} cargo test -p broker --lib every_history");
 }
 
+/// Seeds beyond those of CI. A new operation gives them other histories; replace them then.
+#[test]
+fn histories_that_have_found_faults_pass() {
+    for (seed, fault) in [
+        (
+            32_617,
+            "an empty master takes progress that its slave has cut off",
+        ),
+        (
+            34_753,
+            "an empty master takes the tables of a slave that has just restarted",
+        ),
+    ] {
+        assert_eq!(run(seed).1, None, "{fault}");
+    }
+}
+
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 0..24 {

@@ -86,6 +86,8 @@ struct StateLogInner {
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
     snapshot: Option<Range<u64>>,
+    /// [`StateLog::detach`] has detached the state, and not only files that were as new as the log.
+    is_kept_detached: bool,
     /// Position of the newest snapshot that is known to be confirmed and on disk.
     releasable_until: u64,
     snapshot_bytes: u64,

@@ -54,7 +54,10 @@ impl StateLog {
             (inner.cursor, inner.releasable_until) = (0, 0);
         }
         let from = std::mem::replace(&mut inner.cursor, end);
-        let applied = match self.newest_snapshot(from..end) {
+        // The state of the files is out of date as soon as the master appends a change.
+        let is_outdated = inner.snapshot.is_none() && !inner.is_kept_detached && from < end;
+        let search_from = if is_outdated { 0 } else { from };
+        let applied = match self.newest_snapshot(search_from..end) {
             Some(last) => self.load_snapshot(inner, last, floor..end),
             None if reloads => Ok(false),
             None if inner.snapshot.is_none() => return Ok(()),
@@ -330,6 +333,7 @@ impl StateLog {
     pub(super) fn set_snapshot(&self, inner: &mut StateLogInner, snapshot: Option<Range<u64>>) {
         self.is_attached
             .store(snapshot.is_some(), Ordering::Release);
+        inner.is_kept_detached &= snapshot.is_none();
         inner.snapshot = snapshot;
     }
 
@@ -344,6 +348,7 @@ impl StateLog {
         self.catch_up_or_detach(&mut inner);
         self.offsets.set_state_log_offset(end_offset);
         self.set_snapshot(&mut inner, None);
+        inner.is_kept_detached = true;
         change();
     }
 
