@@ -7,7 +7,7 @@
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 
@@ -17,6 +17,8 @@ const BACKLOG: i32 = 1024;
 /// Limit for the response of a server that holds a default port. It has a thread only for this, so
 /// it answers at once.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between attempts to bind a port that was released.
+const REBIND_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The HTTP method of the request to release a port. No web page can make a browser send it.
 pub(crate) const RELEASE: &str = "RELEASE";
@@ -29,7 +31,14 @@ pub(crate) const RELEASE: &str = "RELEASE";
 pub fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && is_released(address) => {
-            bind_if_free(address)
+            // A child process that the other server is just starting has a copy of its socket.
+            let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
+            loop {
+                match bind_if_free(address) {
+                    Err(_) if Instant::now() < deadline => std::thread::sleep(REBIND_INTERVAL),
+                    bound => return bound,
+                }
+            }
         }
         bound => bound,
     }
