@@ -26,8 +26,8 @@ use crate::wakeup::poll_until_idle;
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
-/// Limits for requests without messages. A receive has a filter, and the longest of the others is an
-/// acknowledgement of many messages.
+/// Limits for requests without messages. A receive has a filter, and the longest of the others is
+/// an acknowledgement of many messages.
 const MAX_RECEIVE_REQUEST_BYTES: usize = 256 << 10;
 const MAX_OTHER_REQUEST_BYTES: usize = 4 << 20;
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would

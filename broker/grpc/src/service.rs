@@ -139,7 +139,8 @@ pub trait MessagingService: Send + Sync + 'static {
     fn heartbeat(&self, from: Self::Caller, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
     fn notify_client_termination(&self, from: Self::Caller, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
     fn send_message(&self, from: Self::Caller, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
-    /// The chunks have [`ReceiveMessageResponse`]s. Each is made when the one before has been passed on.
+    /// The chunks have [`ReceiveMessageResponse`]s. Each is made when the one before has been
+    /// passed on.
     fn receive_message(&self, from: Self::Caller, request: ReceiveMessageRequest) -> impl Future<Output = Result<GrpcResponseChunks, Status>> + Send;
     fn ack_message(&self, from: Self::Caller, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
     fn change_invisible_duration(&self, from: Self::Caller, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;

@@ -43,8 +43,8 @@ const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Most requests that one call has in flight to the master.
 const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
 
-/// How long a receive waits for messages, if the client asks for `asked` and gives the call up after
-/// `timeout`.
+/// How long a receive waits for messages, if the client asks for `asked` and gives the call up
+/// after `timeout`.
 fn poll_time(asked: Option<i64>, timeout: Option<Duration>) -> Duration {
     let asked = asked.and_then(|millis| u64::try_from(millis).ok());
     let poll = asked.map_or(MAX_POLL, Duration::from_millis).min(MAX_POLL);

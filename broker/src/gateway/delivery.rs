@@ -1,6 +1,6 @@
-//! Stored messages as gRPC clients get them. The messages of a response are translated one after the
-//! other into the same value, whose strings keep their memory, and only when the client is ready for
-//! them.
+//! Stored messages as gRPC clients get them. The messages of a response are translated one after
+//! the other into the same value, whose strings keep their memory, and only when the client is
+//! ready for them.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};

@@ -179,8 +179,8 @@ impl DurabilityTarget {
         }
     }
 
-    /// Waits for the target, for a request that has a task and no remoting connection. `bytes` count
-    /// as in flight meanwhile, and timeouts count from `received`.
+    /// Waits for the target, for a request that has a task and no remoting connection. `bytes`
+    /// count as in flight meanwhile, and timeouts count from `received`.
     ///
     /// # Errors
     ///

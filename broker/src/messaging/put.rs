@@ -742,8 +742,8 @@ impl<'a> MessageAppender<'a> {
 }
 
 /// Waits until a topic that a send has just created is saved and registered at the name servers, as
-/// upstream does. Returns the position in the log that the response must also wait for, or `None` if
-/// the message is stored but a crash could take its topic.
+/// upstream does. Returns the position in the log that the response must also wait for, or `None`
+/// if the message is stored but a crash could take its topic.
 pub(crate) async fn wait_for_new_topic(broker: &BrokerState, topic: &Topic) -> Option<u64> {
     // In a dledger group the message is behind its topic in the same log. If the topic's outcome is
     // unknown, so is the message's, and the message's response reports it. In the other modes the

@@ -46,8 +46,9 @@ impl ClientChannelInfo {
 
 /// A gRPC client, which has a session instead of a remoting connection.
 pub trait ClientSession: Send + Sync {
-    /// Asks the producer what became of a half message. `record` is the message under its real topic,
-    /// with the offsets of its copy in the half queue. Returns false if the client cannot be asked.
+    /// Asks the producer what became of a half message. `record` is the message under its real
+    /// topic, with the offsets of its copy in the half queue. Returns false if the client cannot be
+    /// asked.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
     /// Ends the session.
