@@ -14,19 +14,20 @@ const ALLOWED: &[(&str, &str)] = &[
     ("protocol", ""),
     ("config", ""),
     ("memory", ""),
+    ("controller", "protocol"),
     ("remoting", "config memory protocol"),
     ("admin", "config protocol remoting"),
-    ("namesrv", "config memory protocol remoting"),
+    ("namesrv", "config controller memory protocol remoting"),
     ("grpc", "memory"),
     ("store", ""),
     ("broker-raft", ""),
     (
         "broker-core",
-        "admin broker-raft config memory protocol remoting store",
+        "admin broker-raft config controller memory protocol remoting store",
     ),
     (
         "broker",
-        "admin broker-core broker-raft config grpc memory protocol remoting store",
+        "admin broker-core broker-raft config controller grpc memory protocol remoting store",
     ),
     ("operator-core", "config protocol"),
     (
@@ -50,7 +51,7 @@ const ALLOWED: &[(&str, &str)] = &[
 const FORBIDDEN: &[(&str, &str, &str)] = &[
     (
         "tokio hyper",
-        "protocol config store broker-raft operator-core",
+        "protocol config controller store broker-raft operator-core",
         "it opens no socket and runs no task",
     ),
     (

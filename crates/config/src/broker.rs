@@ -80,7 +80,7 @@ keys! {
 
     AtStart important "brokerClusterName" broker_cluster_name: String = "DefaultCluster".to_owned(), "name of the cluster to which this broker belongs; also the name of a system topic";
     AtStart important "brokerName" broker_name: String = default_broker_name(), "name of the broker group; a master and its slaves have the same";
-    AtStart important "brokerId" broker_id: i64 = 0 => 0..=i64::MAX, "0 for the master of a group, 1 or higher for slaves";
+    AtStart important "brokerId" broker_id: i64 = 0 => -1..=i64::MAX, "0 for the master of a group, 1 or higher for slaves; with enableControllerMode the id of a new member, which the controller chooses if this is 0 or -1";
     AtStart important "brokerRole" broker_role: BrokerRole = BrokerRole::AsyncMaster, "ASYNC_MASTER, SYNC_MASTER or SLAVE";
     AtStart important "namesrvAddr" namesrv_addr: String = String::new(), "name servers, `host:port` separated by `;`; names are resolved regularly, and every address is used";
     AtStart important "brokerIP1" broker_ip1: String = String::new(), "address or name for clients; message ids contain the address; empty: advertisedHost, else the first suitable local address";
@@ -218,7 +218,11 @@ keys! {
     AtStart "dLegerSelfId" d_leger_self_id: String = String::new(), "the id of this broker in dLegerPeers, `nK`";
     AtStart "storePathDLedgerCommitLog" store_path_dledger_commit_log: String = String::new(), "directory of the log and state of a dledger member; empty: dledger-nK in storePathRootDir";
     AtStart "preferredLeaderId" preferred_leader_id: String = String::new(), "the member that should be leader whenever possible, `nK`";
-    AtStart "enableControllerMode" enable_controller_mode: bool = false, "not served; see enableDLegerCommitLog";
+    AtStart "enableControllerMode" enable_controller_mode: bool = false, "name servers elect the master of this group; see docs/failover.md";
+    AtStart "controllerAddr" controller_addr: String = String::new(), "with enableControllerMode: the addresses in controllerDLegerPeers of the name servers, `host:port;host:port;…`";
+    Dynamic "totalReplicas" total_replicas: i32 = 1 => 1..=16, "with enableControllerMode: number of brokers in this group, for all of which the first election waits";
+    AtStart "storePathEpochFile" store_path_epoch_file: String = String::new(), "with enableControllerMode: the file that says where each epoch begins; empty: epochFileCheckpoint in storePathRootDir";
+    AtStart "storePathBrokerIdentity" store_path_broker_identity: String = String::new(), "with enableControllerMode: the file with this broker's id in its group; empty: brokerIdentity in storePathRootDir";
     AtStart "aclEnable" acl_enable: bool = false, "check the signature and the permissions of every request, with the accounts of plain_acl.yml; see docs/security.md";
     AtStart "aclConfigPath" acl_config_path: String = String::new(), "directory with plain_acl.yml and the directory acl; empty: $ROCKETMQ_HOME/conf, else the directory of the file given with -c (RocketCluster's own key)";
     AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Redacted = Redacted::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
@@ -401,8 +405,6 @@ pub const TUNING: &[&str] = &[
     "serverSocketBacklog",
     "skipPreOnline",
     "statRocksDBCQIntervalSec",
-    "storePathBrokerIdentity",
-    "storePathEpochFile",
     "syncBrokerMemberGroupPeriod",
     "syncBrokerMetadataPeriod",
     "syncControllerMetadataPeriod",
@@ -660,13 +662,11 @@ pub const NOT_APPLICABLE: &[(&str, &str)] = &[
     ("timerInterceptDelayLevel", "no broker reads this key"),
     ("lockInStrictMode", "a queue is locked on its master"),
     ("duplicationEnable", "no released broker reads this key"),
-    ("totalReplicas", "the number of connected slaves is used"),
     (
         "haFlowControlEnable",
         "catching up is always limited; see haCatchUpBytesPerSecond",
     ),
     ("maxHaTransferByteInSecond", "see haCatchUpBytesPerSecond"),
-    ("controllerAddr", "see enableControllerMode"),
     (
         "autoDeleteUnusedStats",
         "unused statistics cost nothing here",

@@ -17,6 +17,7 @@ pub mod body;
 pub mod command;
 pub mod compression;
 pub mod constants;
+pub mod controller;
 pub mod ext;
 pub mod frame;
 pub mod header;

@@ -155,13 +155,16 @@ codes! {
     AUTH_DELETE_ACL = 3008,
     AUTH_GET_ACL = 3009,
     AUTH_LIST_ACL = 3010,
-    // Our own codes. Those from 20101 on are about dledger groups, and 20201 is for the removal of
-    // brokers.
+    // Our own codes. Those from 20101 on are about dledger groups, 20201 is for the removal of
+    // brokers, and those from 20301 on are about controller mode.
     DLEDGER_STATUS = 20101,
     DLEDGER_TRANSFER_LEADERSHIP = 20102,
     DLEDGER_ADD_MEMBER = 20103,
     DLEDGER_REMOVE_MEMBER = 20104,
     GET_UNREAD_MESSAGES = 20201,
+    CONTROLLER_MEMBER_HEARTBEAT = 20301,
+    CONTROLLER_GROUP_STATUS = 20302,
+    FAILOVER_STATUS = 20303,
     POP_MESSAGE = 200050,
     ACK_MESSAGE = 200051,
     PEEK_MESSAGE = 200052,

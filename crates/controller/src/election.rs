@@ -1,0 +1,648 @@
+//! What the controller's leader decides from the heartbeats of the members.
+//!
+//! For a heartbeat, the leader calls [`Controller::record`], commits what [`Controller::decide`]
+//! returns, and only then sends [`Controller::response`]. While the outcome of a change is unknown,
+//! no heartbeat of its group may be answered.
+//!
+//! Safety in synchronous mode rests on the in-sync set alone. Timeouts only decide when to elect.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use protocol::controller::{
+    Election, ElectionReason, GroupState, GroupStatus, MemberActivity, MemberHeartbeatResponse,
+    MemberId, MemberLiveness, MemberReport,
+};
+
+use crate::table::{GroupChange, GroupTable};
+use crate::{MAX_GROUPS, MAX_MEMBERS, MEMBER_TIMEOUT};
+
+/// A requested switchover that has not begun within this time is dropped.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit of a name or an address in a report.
+const MAX_TEXT_BYTES: usize = 300;
+/// Limit of ids and epochs, which upstream's requests carry as `int`.
+const MAX_NUMBER: u64 = i32::MAX as u64;
+/// Limit of versions, far below an overflow.
+const MAX_VERSION: u64 = 1 << 53;
+
+/// Why a heartbeat is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HeartbeatError {
+    /// Two running processes have the same id.
+    #[error("{address} is running as member {id} of this group: give each member its own brokerId")]
+    DuplicateId {
+        /// The id.
+        id: MemberId,
+        /// The process that had it first.
+        address: String,
+    },
+    /// Two clusters have a group of this name.
+    #[error("the cluster {0} has a group of this name: choose another brokerName")]
+    OtherCluster(String),
+    /// A bound is exceeded.
+    #[error("the report exceeds the limit of {0}")]
+    Limit(&'static str),
+    /// A newer report of this member has arrived before.
+    #[error("the report is outdated")]
+    Outdated,
+}
+
+/// Why a request of an administrator is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GroupRequestError {
+    /// Neither the table nor a heartbeat names the group.
+    #[error("the controller knows no group {0}")]
+    UnknownGroup(String),
+    /// The member sends no heartbeats.
+    #[error("member {0} is not running, or cannot reach the controller")]
+    NotAlive(MemberId),
+    /// The member is stopping or cannot write.
+    #[error("member {0} cannot be master: it is stopping, or its disk is full or hangs")]
+    MayNotLead(MemberId),
+    /// The master works, and the member has not caught up.
+    #[error(
+        "member {id} is not in sync, {bytes} bytes behind its master: wait until it has caught up"
+    )]
+    Behind {
+        /// The member.
+        id: MemberId,
+        /// Bytes of the log.
+        bytes: u64,
+    },
+    /// The master is gone, and the member may lack what it acknowledged.
+    #[error(
+        "member {id} may lack acknowledged messages ({loss}): start the missing members, or promote it with --accept-loss"
+    )]
+    WouldLose {
+        /// The member.
+        id: MemberId,
+        /// How much.
+        loss: EstimatedLoss,
+    },
+    /// No member was named, and none could take over.
+    #[error("the group has no other member that is running")]
+    NoSuccessor,
+    /// The member is still needed.
+    #[error("member {0} is running or in sync: stop it first")]
+    InUse(MemberId),
+}
+
+/// By how many bytes another member's log was longer in its last heartbeat. It is `None` if a
+/// member has not reported to this leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EstimatedLoss(pub Option<u64>);
+
+impl std::fmt::Display for EstimatedLoss {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            Some(bytes) => write!(
+                f,
+                "{bytes} bytes of the log, and what was sent after the master's last heartbeat"
+            ),
+            None => f.write_str("an unknown amount, because a member has not reported its log"),
+        }
+    }
+}
+
+/// The result of [`Controller::promote`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Promotion {
+    /// This member is the master, or will be elected by the next heartbeats.
+    Awaited(MemberId),
+    /// The change must be committed.
+    Forced(Box<GroupChange>, EstimatedLoss),
+}
+
+#[derive(Clone, Debug)]
+struct MemberSession {
+    report: MemberReport,
+    /// `None` after it has closed.
+    connection: Option<u64>,
+    heard_at: Duration,
+}
+
+impl MemberSession {
+    fn is_silent(&self, now: Duration) -> bool {
+        now.saturating_sub(self.heard_at) >= MEMBER_TIMEOUT
+    }
+
+    fn is_alive(&self, now: Duration) -> bool {
+        self.connection.is_some() && !self.is_silent(now)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SwitchoverRequest {
+    successor: MemberId,
+    epoch: u64,
+    until: Duration,
+}
+
+#[derive(Clone, Debug, Default)]
+struct GroupSessions {
+    members: BTreeMap<MemberId, MemberSession>,
+    switchover: Option<SwitchoverRequest>,
+}
+
+/// What the controller's leader has heard in its term. All times are on its monotonic clock.
+#[derive(Clone, Debug)]
+pub struct Controller {
+    leads_since: Duration,
+    groups: BTreeMap<String, GroupSessions>,
+}
+
+impl Controller {
+    /// For a leader that has applied all entries of earlier terms.
+    pub fn new(now: Duration) -> Self {
+        Self {
+            leads_since: now,
+            groups: BTreeMap::new(),
+        }
+    }
+
+    /// Notes a heartbeat that arrived on this connection. Returns the id of its member.
+    ///
+    /// # Errors
+    ///
+    /// See [`HeartbeatError`].
+    pub fn record(
+        &mut self,
+        table: &GroupTable,
+        connection: u64,
+        mut report: MemberReport,
+        now: Duration,
+    ) -> Result<MemberId, HeartbeatError> {
+        check_limits(&report)?;
+        let row = table.get(&report.group);
+        if !self.groups.contains_key(&report.group) && self.groups.len() >= MAX_GROUPS {
+            let is_active = |group: &GroupSessions| group.members.values().any(|m| m.is_alive(now));
+            self.groups
+                .retain(|name, group| table.get(name).is_some() || is_active(group));
+        }
+        let is_new = row.is_none() && !self.groups.contains_key(&report.group);
+        if is_new && self.groups.len().max(table.rows().len()) >= MAX_GROUPS {
+            return Err(HeartbeatError::Limit("groups"));
+        }
+        let members = &mut self.groups.entry(report.group.clone()).or_default().members;
+        let is_listed = |id: &MemberId| row.is_some_and(|row| row.members.contains_key(id));
+        members.retain(|id, member| is_listed(id) || !member.is_silent(now));
+        let mut clusters = (row.map(|row| &row.cluster).into_iter())
+            .chain(members.values().map(|member| &member.report.cluster));
+        if let Some(other) = clusters.find(|cluster| **cluster != report.cluster) {
+            return Err(HeartbeatError::OtherCluster(other.clone()));
+        }
+        let mut known = row.map(|row| row.members.clone()).unwrap_or_default();
+        known.extend((members.iter()).map(|(id, m)| (*id, m.report.addresses.clone())));
+        if report.id == 0 {
+            let same = known.iter().find(|(_, known)| **known == report.addresses);
+            let next = || known.last_key_value().map_or(1, |(id, _)| id + 1);
+            report.id = same.map_or_else(next, |(id, _)| *id);
+        }
+        let id = report.id;
+        match members.get(&id) {
+            Some(old) if old.report.session == report.session => {
+                if old.report.sequence > report.sequence {
+                    return Err(HeartbeatError::Outdated);
+                }
+            }
+            Some(old) if old.is_alive(now) => {
+                let address = old.report.addresses.for_brokers.clone();
+                return Err(HeartbeatError::DuplicateId { id, address });
+            }
+            _ if !known.contains_key(&id) && known.len() >= MAX_MEMBERS => {
+                return Err(HeartbeatError::Limit("members"));
+            }
+            _ => {}
+        }
+        let session = MemberSession {
+            report,
+            connection: Some(connection),
+            heard_at: now,
+        };
+        members.insert(id, session);
+        Ok(id)
+    }
+
+    /// Notes that a connection has closed.
+    pub fn connection_closed(&mut self, connection: u64) {
+        let groups = self.groups.values_mut();
+        for member in groups.flat_map(|group| group.members.values_mut()) {
+            member.connection.take_if(|own| *own == connection);
+        }
+    }
+
+    fn view<'a>(&'a self, table: &'a GroupTable, group: &'a str, now: Duration) -> GroupView<'a> {
+        static NO_SESSIONS: GroupSessions = GroupSessions {
+            members: BTreeMap::new(),
+            switchover: None,
+        };
+        GroupView {
+            name: group,
+            stored: table.get(group),
+            sessions: self.groups.get(group).unwrap_or(&NO_SESSIONS),
+            leads_since: self.leads_since,
+            now,
+        }
+    }
+
+    /// The change that the heartbeats of a group call for. `now_ms` is the time since 1970.
+    pub fn decide(
+        &self,
+        table: &GroupTable,
+        group: &str,
+        now: Duration,
+        now_ms: i64,
+    ) -> Option<GroupChange> {
+        let view = self.view(table, group, now);
+        let next = match view.winner() {
+            Some((winner, reason)) => view.elect(winner, reason, now_ms),
+            None => view.update(view.row()?)?,
+        };
+        Some(view.change(Some(next)))
+    }
+
+    /// The response to a heartbeat of this member.
+    pub fn response(
+        &self,
+        table: &GroupTable,
+        group: &str,
+        id: MemberId,
+        now: Duration,
+    ) -> MemberHeartbeatResponse {
+        let view = self.view(table, group, now);
+        MemberHeartbeatResponse {
+            id,
+            state: view.row().cloned(),
+            successor: view.row().and_then(|row| view.successor(row)),
+            problem: view.problem(),
+        }
+    }
+
+    /// The status of all groups.
+    pub fn status(&self, table: &GroupTable, now: Duration) -> Vec<GroupStatus> {
+        let stored = table.rows().map(|row| &row.group);
+        let names: BTreeSet<_> = stored.chain(self.groups.keys()).collect();
+        let status = |name: &String| {
+            let view = self.view(table, name, now);
+            let cluster = (view.stored.map(|row| &row.cluster))
+                .or_else(|| view.alive().next().map(|report| &report.cluster))?;
+            let liveness = |member: &MemberSession| MemberLiveness {
+                is_alive: member.is_alive(now),
+                report: member.report.clone(),
+            };
+            let members = view.sessions.members.iter();
+            Some(GroupStatus {
+                cluster: cluster.clone(),
+                group: name.clone(),
+                state: view.stored.cloned(),
+                members: members.map(|(id, m)| (*id, liveness(m))).collect(),
+                problem: view.problem(),
+            })
+        };
+        names.into_iter().filter_map(status).collect()
+    }
+
+    /// Makes a member the master; without `target`, the best one that is not master now. A running
+    /// master hands over, and then nothing is lost.
+    ///
+    /// # Errors
+    ///
+    /// If the member is not running or not in sync. `accept_loss` overrides the latter while the
+    /// group has no master.
+    pub fn promote(
+        &mut self,
+        table: &GroupTable,
+        group: &str,
+        target: Option<MemberId>,
+        accept_loss: bool,
+        (now, now_ms): (Duration, i64),
+    ) -> Result<Promotion, GroupRequestError> {
+        let view = self.view(table, group, now);
+        if view.stored.is_none() && view.sessions.members.is_empty() {
+            return Err(GroupRequestError::UnknownGroup(group.to_owned()));
+        }
+        let row = view.row();
+        let master = row.and_then(|row| view.master(row));
+        let is_eligible = |report: &MemberReport| row.is_some_and(|row| is_eligible(row, report));
+        let report = match target {
+            Some(id) => (view.alive().find(|report| report.id == id))
+                .ok_or(GroupRequestError::NotAlive(id))?,
+            None => (view.alive())
+                .filter(|report| master.is_none_or(|master| master.id != report.id))
+                .max_by_key(|r| (is_eligible(r), r.may_lead, view.log_rank(r)))
+                .ok_or(GroupRequestError::NoSuccessor)?,
+        };
+        let id = report.id;
+        if master.is_some_and(|master| master.id == id) {
+            return Ok(Promotion::Awaited(id));
+        }
+        if !report.may_lead {
+            return Err(GroupRequestError::MayNotLead(id));
+        }
+        if let Some(row) = row.filter(|_| is_eligible(report)) {
+            let request = SwitchoverRequest {
+                successor: id,
+                epoch: row.epoch,
+                until: now + SWITCHOVER_TIMEOUT,
+            };
+            self.groups.entry(group.to_owned()).or_default().switchover = Some(request);
+            return Ok(Promotion::Awaited(id));
+        }
+        if let Some(master) = master {
+            let bytes = master.end.saturating_sub(report.end);
+            return Err(GroupRequestError::Behind { id, bytes });
+        }
+        let loss = view.estimated_loss(report);
+        if !accept_loss {
+            return Err(GroupRequestError::WouldLose { id, loss });
+        }
+        let next = view.elect(report, ElectionReason::Forced, now_ms);
+        Ok(Promotion::Forced(Box::new(view.change(Some(next))), loss))
+    }
+
+    /// The change that removes these members from a group, or the whole group if `members` is
+    /// empty.
+    ///
+    /// # Errors
+    ///
+    /// If one of them is running, or if it is in sync and the group stays.
+    pub fn forget(
+        &self,
+        table: &GroupTable,
+        group: &str,
+        members: &[MemberId],
+        now: Duration,
+    ) -> Result<GroupChange, GroupRequestError> {
+        let view = self.view(table, group, now);
+        let unknown = || GroupRequestError::UnknownGroup(group.to_owned());
+        let mut next = view.stored.ok_or_else(unknown)?.clone();
+        let mut running = view.alive().map(|report| report.id);
+        let in_use = running.find(|id| members.is_empty() || members.contains(id));
+        let in_sync = members.iter().copied().find(|id| next.in_sync.contains(id));
+        if let Some(id) = in_use.or(in_sync) {
+            return Err(GroupRequestError::InUse(id));
+        }
+        next.members.retain(|id, _| !members.contains(id));
+        next.version += 1;
+        Ok(view.change((!members.is_empty()).then_some(next)))
+    }
+}
+
+fn check_limits(report: &MemberReport) -> Result<(), HeartbeatError> {
+    let addresses = &report.addresses;
+    let texts = [
+        &report.cluster,
+        &report.group,
+        &addresses.for_clients,
+        &addresses.for_brokers,
+        &addresses.replication,
+    ];
+    let proposed = report.proposal.as_ref().map_or(0, BTreeSet::len);
+    if texts.iter().any(|text| text.len() > MAX_TEXT_BYTES) {
+        Err(HeartbeatError::Limit("a name's length"))
+    } else if report.replicas.max(proposed) > MAX_MEMBERS {
+        Err(HeartbeatError::Limit("members"))
+    } else if report.id.max(report.seen_epoch).max(report.last_epoch) >= MAX_NUMBER
+        || report.seen_version >= MAX_VERSION
+    {
+        Err(HeartbeatError::Limit("a number"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether the member has every message that the group has confirmed.
+fn is_eligible(row: &GroupState, report: &MemberReport) -> bool {
+    row.in_sync.contains(&report.id) && report.is_trusted && report.log_id == Some(row.log_id)
+}
+
+/// One group at one moment.
+struct GroupView<'a> {
+    name: &'a str,
+    stored: Option<&'a GroupState>,
+    sessions: &'a GroupSessions,
+    leads_since: Duration,
+    now: Duration,
+}
+
+impl<'a> GroupView<'a> {
+    fn alive(&self) -> impl Iterator<Item = &'a MemberReport> + use<'a> {
+        let (members, now) = (self.sessions.members.values(), self.now);
+        members.filter(move |m| m.is_alive(now)).map(|m| &m.report)
+    }
+
+    /// The row, unless a member has seen a newer one: the name servers have then got old volumes.
+    fn row(&self) -> Option<&'a GroupState> {
+        self.stored.filter(|row| {
+            !self.alive().any(|report| {
+                report.log_id == Some(row.log_id)
+                    && (report.seen_epoch > row.epoch || report.seen_version > row.version)
+            })
+        })
+    }
+
+    /// The last report of the row's master, while that is running and has not resigned.
+    fn master(&self, row: &GroupState) -> Option<&'a MemberReport> {
+        let report = self.alive().find(|report| report.id == row.master)?;
+        self.vacancy(row).is_none().then_some(report)
+    }
+
+    /// Why the master is known not to serve in this epoch any more.
+    fn vacancy(&self, row: &GroupState) -> Option<ElectionReason> {
+        let report = &self.sessions.members.get(&row.master)?.report;
+        if report.session != row.master_session {
+            return Some(ElectionReason::MasterRestarted);
+        }
+        (report.seen_epoch == row.epoch && report.activity == MemberActivity::Resigned)
+            .then_some(ElectionReason::MasterResigned)
+    }
+
+    /// Whether both this slave and the controller have lost the master.
+    fn has_lost_master(&self, row: &GroupState, slave: &MemberReport) -> bool {
+        let master = self.sessions.members.get(&row.master);
+        let heard_at = master.map_or(self.leads_since, |master| master.heard_at);
+        let is_silent = self.now.saturating_sub(heard_at) >= MEMBER_TIMEOUT;
+        let is_closed = master.is_some_and(|master| master.connection.is_none());
+        slave.seen_epoch == row.epoch
+            && match slave.activity {
+                MemberActivity::MasterRefused => is_silent || is_closed,
+                MemberActivity::MasterSilent => is_silent,
+                _ => false,
+            }
+    }
+
+    fn requested_successor(&self, row: &GroupState) -> Option<MemberId> {
+        let is_current = |r: &SwitchoverRequest| r.epoch == row.epoch && self.now < r.until;
+        Some(self.sessions.switchover.filter(is_current)?.successor)
+    }
+
+    /// Orders logs, the most complete one last.
+    fn log_rank(&self, report: &MemberReport) -> impl Ord + use<> {
+        // A master goes on appending, so its report may be older than that of its slave.
+        let is_leading = report.activity == MemberActivity::Leading;
+        let epoch = if is_leading {
+            report.seen_epoch
+        } else {
+            report.last_epoch
+        };
+        let has_same_log = self.stored.is_some_and(|r| report.log_id == Some(r.log_id));
+        let has_data = report.end > 0 || is_leading;
+        let position = (epoch, is_leading, report.end);
+        (has_data, has_same_log, position, Reverse(report.id))
+    }
+
+    /// How many members must still report before logs can be compared.
+    fn missing_members(&self) -> usize {
+        let is_alive = |id: &MemberId| self.alive().any(|report| report.id == *id);
+        match self.row() {
+            Some(row) => row.members.keys().filter(|id| !is_alive(id)).count(),
+            None => {
+                let expected = self.alive().map(|report| report.replicas).max();
+                expected.unwrap_or(1).saturating_sub(self.alive().count())
+            }
+        }
+    }
+
+    /// The member that must be elected now.
+    fn winner(&self) -> Option<(&'a MemberReport, ElectionReason)> {
+        let longest_log = |reason| {
+            let best = self.alive().max_by_key(|report| self.log_rank(report))?;
+            (self.missing_members() == 0).then_some((best, reason))
+        };
+        let Some(row) = self.row() else {
+            return longest_log(ElectionReason::Created);
+        };
+        let (vacancy, requested) = (self.vacancy(row), self.requested_successor(row));
+        let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
+        let best = (self.alive())
+            .filter(|report| is_eligible(row, report))
+            .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
+            .max_by_key(|report| {
+                let is_new = !has_resigned || report.id != row.master;
+                let is_requested = requested == Some(report.id);
+                (report.may_lead, is_requested, is_new, self.log_rank(report))
+            });
+        match (best, vacancy) {
+            (Some(best), _) if has_resigned && requested == Some(best.id) => {
+                Some((best, ElectionReason::Requested))
+            }
+            (Some(best), _) => Some((best, vacancy.unwrap_or(ElectionReason::MasterLost))),
+            (None, Some(_)) => longest_log(ElectionReason::LongestLog),
+            (None, None) => None,
+        }
+    }
+
+    /// The row after an election. Members that may be behind the winner leave the in-sync set.
+    fn elect(&self, winner: &MemberReport, reason: ElectionReason, now_ms: i64) -> GroupState {
+        let reports = || self.sessions.members.values().map(|member| &member.report);
+        let epochs = reports().map(|report| report.seen_epoch.max(report.last_epoch));
+        let versions = reports().map(|report| report.seen_version);
+        let mut in_sync = BTreeSet::from([winner.id]);
+        if let Some(row) = self.row().filter(|_| reason.is_clean()) {
+            let stays = |report: &&MemberReport| is_eligible(row, report);
+            in_sync.extend(self.alive().filter(stays).map(|report| report.id));
+        }
+        let mut members = self.stored.map(|r| r.members.clone()).unwrap_or_default();
+        members.extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+        GroupState {
+            cluster: winner.cluster.clone(),
+            group: self.name.to_owned(),
+            version: 1 + versions.fold(self.stored.map_or(0, |row| row.version), u64::max),
+            log_id: winner.log_id.unwrap_or(winner.session),
+            epoch: 1 + epochs.fold(self.stored.map_or(0, |row| row.epoch), u64::max),
+            master: winner.id,
+            master_session: winner.session,
+            in_sync,
+            members,
+            election: Election {
+                reason,
+                previous_master: self.stored.map(|row| row.master),
+                time_ms: now_ms,
+            },
+        }
+    }
+
+    /// The row with the current members and the master's proposal, if that is a change.
+    fn update(&self, row: &GroupState) -> Option<GroupState> {
+        let mut next = row.clone();
+        (next.members).extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+        let master = self.master(row).filter(|r| r.seen_version == row.version);
+        let proposal = master.and_then(|master| master.proposal.as_ref());
+        if let Some(proposal) = proposal {
+            let is_member = |id: &MemberId| next.members.contains_key(id);
+            let proposed = proposal.iter().copied().filter(is_member);
+            next.in_sync = proposed.chain([row.master]).collect();
+        }
+        // A group that was made smaller must not wait for its former members after a power cut.
+        if master.is_some_and(|master| next.members.len() > master.replicas.max(1)) {
+            let is_alive = |id: &MemberId| self.alive().any(|report| report.id == *id);
+            let is_surplus = |id: &MemberId| !next.in_sync.contains(id) && !is_alive(id);
+            let last = next.members.last_key_value().map(|(id, _)| *id);
+            if let Some(id) = last.filter(is_surplus) {
+                next.members.remove(&id);
+            }
+        }
+        // A new version ends a proposal, whatever has become of it.
+        (next != *row || proposal.is_some()).then(|| GroupState {
+            version: row.version + 1,
+            ..next
+        })
+    }
+
+    /// The member for which the master shall resign.
+    fn successor(&self, row: &GroupState) -> Option<MemberId> {
+        let (master, requested) = (self.master(row)?, self.requested_successor(row));
+        let best = (self.alive())
+            .filter(|r| is_eligible(row, r) && r.may_lead && r.id != master.id)
+            .filter(|r| r.seen_epoch == row.epoch && r.activity == MemberActivity::Following)
+            .filter(|r| !master.may_lead || requested == Some(r.id))
+            .max_by_key(|r| (requested == Some(r.id), self.log_rank(r)))?;
+        Some(best.id)
+    }
+
+    fn estimated_loss(&self, report: &MemberReport) -> EstimatedLoss {
+        let members = &self.sessions.members;
+        let has_reported = |row: &GroupState| row.in_sync.iter().all(|id| members.contains_key(id));
+        let longest = members.values().map(|member| member.report.end).max();
+        let known = longest.filter(|_| self.row().is_some_and(has_reported));
+        EstimatedLoss(known.map(|end| end.saturating_sub(report.end)))
+    }
+
+    /// Why the group has no master, and the remedy.
+    fn problem(&self) -> Option<String> {
+        let (name, missing) = (self.name, self.missing_members());
+        let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
+        let Some(row) = self.row() else {
+            return Some(format!(
+                "the first election needs all members, and {missing} have not reported: start them, {remedy}"
+            ));
+        };
+        let is_unheard = !self.sessions.members.contains_key(&row.master);
+        let is_listening = self.now.saturating_sub(self.leads_since) < MEMBER_TIMEOUT;
+        if self.master(row).is_some() || is_unheard && is_listening {
+            return None;
+        }
+        let master = row.master;
+        Some(if self.alive().any(|report| is_eligible(row, report)) {
+            format!("member {master}, the master, does not reach the controller")
+        } else if self.alive().any(|report| row.in_sync.contains(&report.id)) {
+            format!(
+                "the running in-sync members may have lost data in a power cut or with their volumes, and {missing} members are not running: start them, {remedy}"
+            )
+        } else {
+            format!(
+                "member {master}, the master, is gone, and no running member is in sync: start it, {remedy}"
+            )
+        })
+    }
+
+    fn change(&self, state: Option<GroupState>) -> GroupChange {
+        GroupChange {
+            group: self.name.to_owned(),
+            expected_version: self.stored.map(|row| row.version),
+            state,
+        }
+    }
+}

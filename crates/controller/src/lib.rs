@@ -1,0 +1,28 @@
+//! The decisions of controller mode, in which name servers elect the master of each broker group
+//! (`docs/adr/0010-failover.md`). Nothing here has a clock, a socket, a thread or a file.
+//!
+//! * [`table`]: the state that the name servers replicate with Raft.
+//! * [`election`]: what their leader decides from the heartbeats of the members.
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
+use std::time::Duration;
+
+pub mod election;
+pub mod table;
+
+/// Interval of a member's heartbeats to the controller, and of a master's to its slaves.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// A member counts as lost after this much silence, and a slave leaves the in-sync set when it is
+/// this far behind.
+pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// An asynchronous master acknowledges without its slaves for this long after it has sent a
+/// heartbeat that was confirmed.
+pub const MASTER_LEASE: Duration = Duration::from_millis(1_500);
+/// The controller's leader answers heartbeats only while a majority has confirmed, within this
+/// time, that it leads. So a lease from it ends before its successor can elect another master.
+pub const LEADER_LEASE: Duration = MEMBER_TIMEOUT.saturating_sub(MASTER_LEASE);
+/// Limit of members in one group.
+pub const MAX_MEMBERS: usize = 16;
+/// Limit of groups of one controller.
+pub const MAX_GROUPS: usize = 1_024;

@@ -1,0 +1,47 @@
+//! The replicated state of the controller: one row for each broker group.
+
+use std::collections::BTreeMap;
+
+use protocol::controller::GroupState;
+use serde::{Deserialize, Serialize};
+
+/// The content of a Raft entry: it replaces a whole row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupChange {
+    /// `brokerName`, which is unique among the clusters of a name server.
+    pub group: String,
+    /// The version from which the change was decided; `None` if there was no row.
+    pub expected_version: Option<u64>,
+    /// `None` deletes the row.
+    pub state: Option<GroupState>,
+}
+
+/// All rows, by `brokerName`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupTable(BTreeMap<String, GroupState>);
+
+impl GroupTable {
+    /// The row of a group.
+    pub fn get(&self, group: &str) -> Option<&GroupState> {
+        self.0.get(group)
+    }
+
+    /// All rows.
+    pub fn rows(&self) -> impl ExactSizeIterator<Item = &GroupState> {
+        self.0.values()
+    }
+
+    /// Applies a committed change. Returns false, and does nothing, if the row has changed since
+    /// the change was decided.
+    pub fn apply(&mut self, change: GroupChange) -> bool {
+        if self.get(&change.group).map(|row| row.version) != change.expected_version {
+            return false;
+        }
+        match change.state {
+            Some(state) => self.0.insert(change.group, state),
+            None => self.0.remove(&change.group),
+        };
+        true
+    }
+}

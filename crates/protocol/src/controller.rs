@@ -1,0 +1,213 @@
+//! Bodies of our own requests in controller mode, in which name servers elect the master of each
+//! broker group (`docs/adr/0010-failover.md`). All of them are JSON. Upstream's brokers and
+//! controllers do not know them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A field of CONTROLLER_ELECT_MASTER (1002) that upstream does not know: `true` lets the
+/// controller elect a member that may lack acknowledged messages.
+pub const ACCEPT_LOSS: &str = "acceptLoss";
+
+/// The id of a member in its group, from 1. It is also its `brokerId` while it is a slave.
+pub type MemberId = u64;
+
+/// The addresses of a member's main port, as `host:port`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberAddresses {
+    /// The registered address, with `brokerIP1`.
+    pub for_clients: String,
+    /// The address with `brokerIP2`.
+    pub for_brokers: String,
+    /// The replication port, with `brokerIP2`.
+    pub replication: String,
+}
+
+/// Why a group got its current master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ElectionReason {
+    /// The controller did not know the group, and all members have reported their logs.
+    Created,
+    /// The master stopped responding.
+    MasterLost,
+    /// The master's process was restarted.
+    MasterRestarted,
+    /// An administrator or the operator asked for the change.
+    Requested,
+    /// The master is stopping, or its disk is full or hangs.
+    MasterResigned,
+    /// Every in-sync member may have lost data, so the one with the longest log was elected.
+    LongestLog,
+    /// An administrator accepted the loss of messages.
+    Forced,
+}
+
+impl ElectionReason {
+    /// Whether the master was elected because it has every acknowledged message.
+    pub fn is_clean(self) -> bool {
+        !matches!(self, Self::Created | Self::LongestLog | Self::Forced)
+    }
+}
+
+impl fmt::Display for ElectionReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+/// The election that began an epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Election {
+    /// Why it was held.
+    pub reason: ElectionReason,
+    /// The master before it.
+    pub previous_master: Option<MemberId>,
+    /// Its time on the controller's clock, in ms since 1970.
+    pub time_ms: i64,
+}
+
+/// What the name servers have agreed on about a broker group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupState {
+    /// `brokerClusterName`.
+    pub cluster: String,
+    /// `brokerName`.
+    pub group: String,
+    /// Grows with every change of this state.
+    pub version: u64,
+    /// Identifies the group's log. A log that was restored or begun again has another id.
+    pub log_id: u64,
+    /// Grows with every election.
+    pub epoch: u64,
+    /// The master of this epoch. It may be gone: see [`GroupStatus::problem`].
+    pub master: MemberId,
+    /// The [`MemberReport::session`] that was elected. A restarted master needs a new epoch.
+    pub master_session: u64,
+    /// The members for which the master waits, including itself. Only these are elected.
+    pub in_sync: BTreeSet<MemberId>,
+    /// All members.
+    pub members: BTreeMap<MemberId, MemberAddresses>,
+    /// The election that began this epoch.
+    pub election: Election,
+}
+
+/// What a member does in the epoch [`MemberReport::seen_epoch`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemberActivity {
+    /// It has no master, and has not given up on one.
+    #[default]
+    Waiting,
+    /// It copies the master's log.
+    Following,
+    /// The master's port refuses connections.
+    MasterRefused,
+    /// It has not heard from the master for the timeout.
+    MasterSilent,
+    /// It is the master, or about to serve as such.
+    Leading,
+    /// It was elected, and will acknowledge nothing more in this epoch.
+    Resigned,
+}
+
+/// The body of CONTROLLER_MEMBER_HEARTBEAT.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberReport {
+    /// `brokerClusterName`.
+    pub cluster: String,
+    /// `brokerName`.
+    pub group: String,
+    /// 0 asks the controller for an id.
+    pub id: MemberId,
+    /// A random number for each start of the process.
+    pub session: u64,
+    /// Grows with each report of a session.
+    pub sequence: u64,
+    /// Where the member listens.
+    pub addresses: MemberAddresses,
+    /// How many members the group has, as far as this one knows.
+    pub replicas: usize,
+    /// `None` for a store that has not been a part of a group of ours.
+    pub log_id: Option<u64>,
+    /// The epoch at the end of its log; 0 if it has none.
+    pub last_epoch: u64,
+    /// The end of its log in bytes; 0 if the log is empty.
+    pub end: u64,
+    /// False from an empty volume or a power cut until the member has caught up: it may lack what
+    /// it has acknowledged.
+    pub is_trusted: bool,
+    /// False while it is stopping, or its disk is full or hangs.
+    pub may_lead: bool,
+    /// The highest epoch that it knows of.
+    pub seen_epoch: u64,
+    /// The newest [`GroupState::version`] that it has seen.
+    pub seen_version: u64,
+    /// What it does.
+    pub activity: MemberActivity,
+    /// From a master: the in-sync set that shall replace that of `seen_version`.
+    pub proposal: Option<BTreeSet<MemberId>>,
+}
+
+/// The response to CONTROLLER_MEMBER_HEARTBEAT.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberHeartbeatResponse {
+    /// The id of the member.
+    pub id: MemberId,
+    /// `None` until all members of a new group have reported.
+    pub state: Option<GroupState>,
+    /// The master shall resign, so that this member can be elected.
+    pub successor: Option<MemberId>,
+    /// As [`GroupStatus::problem`].
+    pub problem: Option<String>,
+}
+
+/// A member as the controller's leader sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberLiveness {
+    /// Whether its heartbeats arrive.
+    pub is_alive: bool,
+    /// Its last heartbeat.
+    pub report: MemberReport,
+}
+
+/// A group as the controller's leader sees it. The response to CONTROLLER_GROUP_STATUS is a list of
+/// these.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupStatus {
+    /// `brokerClusterName`.
+    pub cluster: String,
+    /// `brokerName`.
+    pub group: String,
+    /// `None` until all members of a new group have reported.
+    pub state: Option<GroupState>,
+    /// The members that have reported to this leader.
+    pub members: BTreeMap<MemberId, MemberLiveness>,
+    /// Why the group has no master, and the remedy.
+    pub problem: Option<String>,
+}
+
+/// A broker's response to FAILOVER_STATUS: its group as it sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberStatus {
+    /// What it tells the controller.
+    pub report: MemberReport,
+    /// The newest state that it has seen.
+    pub state: Option<GroupState>,
+    /// Whether it serves as master.
+    pub is_master: bool,
+    /// Whether the controller has answered within the timeout. If not, nobody can be elected.
+    pub has_controller: bool,
+    /// On a master: whether it refuses sends, because too few members are in sync.
+    pub refuses_sends: bool,
+    /// Why it neither leads nor follows, and the remedy.
+    pub problem: Option<String>,
+}
