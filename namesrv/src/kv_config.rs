@@ -148,6 +148,10 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()>
     name.push(".tmp");
     let temporary = directory.join(name);
     let mut file = std::fs::File::create(&temporary)?;
+    // The file may contain a secret.
+    if let Ok(old) = std::fs::metadata(path) {
+        file.set_permissions(old.permissions())?;
+    }
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&temporary, path)?;

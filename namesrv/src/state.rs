@@ -260,8 +260,9 @@ impl NamesrvState {
             }
             Err(e) => return RemotingCommand::error(response::SYSTEM_ERROR, e.to_string()),
         };
-        let stored = write_atomically(&next.config_store_path, next.to_properties().as_bytes());
         let path = next.config_store_path.clone();
+        let old = std::fs::read(&path).unwrap_or_default();
+        let stored = write_atomically(&path, next.to_file(&old).as_bytes());
         self.config.store(Arc::new(next));
         let mut remarks: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         if let Err(e) = stored {

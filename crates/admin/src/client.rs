@@ -112,15 +112,7 @@ impl AdminClient {
 
     /// Sends a request to one address. A response with another code than success is an error.
     pub async fn call(&self, address: &str, request: RemotingCommand) -> Result<RemotingCommand> {
-        let response = self.invoke(address, request).await?;
-        if response.is_success() {
-            return Ok(response);
-        }
-        Err(AdminError::Refused {
-            address: address.to_owned(),
-            code: response.code,
-            remark: response.remark.unwrap_or_default(),
-        })
+        successful(address, self.invoke(address, request).await?)
     }
 
     /// Sends a request to the name servers in turn, until one answers.
@@ -248,6 +240,18 @@ impl AdminClient {
     pub(crate) async fn call_unit(&self, address: &str, request: RemotingCommand) -> Result<()> {
         self.call(address, request).await.map(drop)
     }
+}
+
+/// A response with another code than success is an error.
+pub(crate) fn successful(address: &str, response: RemotingCommand) -> Result<RemotingCommand> {
+    if response.is_success() {
+        return Ok(response);
+    }
+    Err(AdminError::Refused {
+        address: address.to_owned(),
+        code: response.code,
+        remark: response.remark.unwrap_or_default(),
+    })
 }
 
 pub(crate) fn request(code: i32, header: &impl Serialize) -> RemotingCommand {

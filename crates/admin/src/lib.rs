@@ -20,6 +20,7 @@
 
 mod broker;
 mod client;
+mod controller;
 mod copy_metadata;
 mod dead_letter;
 mod describe;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, keys};
+use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, Redacted, keys};
 use crate::properties::{self, Properties};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many
@@ -34,7 +34,14 @@ pub const IGNORED_KEYS: &[&str] = &[
     "writeBufferLowWaterMark",
     "clusterTest",
     "productEnvName",
-    "enableControllerInNamesrv",
+    "controllerType",
+    "controllerThreadPoolNums",
+    "controllerRequestThreadPoolQueueCapacity",
+    "mappedFileSize",
+    "electMasterMaxRetryCount",
+    "isProcessReadEvent",
+    "notifyBrokerRoleChanged",
+    "scanInactiveMasterInterval",
     // GET_NAMESRV_CONFIG (319) returns this key, so it comes back when a user edits that text and
     // sends it.
     "configHash",
@@ -47,9 +54,18 @@ const HTTP_PORT: &str = "httpPort";
 const NOT_UPDATABLE: &[&str] = &[
     "configBlackList",
     "configStorePath",
+    "controllerStorePath",
     "kvConfigPath",
     "rocketmqHome",
     "tlsConfigFile",
+    SECRET_KEYS[0],
+    SECRET_KEYS[1],
+];
+
+/// Keys whose values are never shown.
+const SECRET_KEYS: [&str; 2] = [
+    "innerClientAuthenticationCredentials",
+    "otherInnerClientAuthenticationCredentials",
 ];
 
 /// A value that a key does not accept, as a message for the user.
@@ -110,6 +126,13 @@ keys! {
     Dynamic "deleteTopicWithBrokerRegistration" delete_topic_with_broker_registration: bool = false, "A full registration also removes the broker's topics that it does not contain. Default: false.";
     AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: u64 = 120, "A connection without traffic is closed after this many seconds. Default: 120.";
     AtStart "maxConnections" max_connections: u64 = 16_384, "Limit of open connections; further ones are closed at once. Default: 16384.";
+    AtStart "enableControllerInNamesrv" enable_controller_in_namesrv: bool = false, "The name servers of `controllerDLegerPeers` elect the masters of brokers with `enableControllerMode`. Default: false.";
+    AtStart "controllerDLegerGroup" controller_d_leger_group: String = String::new(), "Name of the controller, the same on all of its name servers. Default: none.";
+    AtStart "controllerDLegerPeers" controller_d_leger_peers: String = String::new(), "The name servers of the controller, `n0-host:port;n1-host:port;n2-host:port`. Each listens on the port of its entry. Addresses may change later, ids may not. Default: none.";
+    AtStart "controllerDLegerSelfId" controller_d_leger_self_id: String = String::new(), "The id of this name server in `controllerDLegerPeers`. Default: none.";
+    AtStart "controllerStorePath" controller_store_path: String = String::new(), "Directory of the controller's state. Default: `controller` beside the file `kvConfigPath`.";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Redacted = Redacted::default(), "The account of the brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`. The controller signs with it, and takes heartbeats and changes only from it. Default: none.";
+    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: Redacted = Redacted::default(), "A second account that the controller accepts, while the first one is changed. Default: none.";
 }
 
 fn find_key(name: &str) -> Option<&'static ConfigKey<NamesrvConfig>> {
@@ -329,6 +352,18 @@ impl NamesrvConfig {
         let entries: BTreeMap<_, _> = self.entries().into_iter().collect();
         properties::write(entries.iter().map(|(k, v)| (*k, v.as_str())))
     }
+
+    /// The file that request 318 writes in place of `old`. Secrets stay as they are there, so one
+    /// from the environment is never written.
+    pub fn to_file(&self, old: &[u8]) -> String {
+        let old = Properties::parse(old).ok();
+        let mut entries: BTreeMap<_, _> = self.entries().into_iter().collect();
+        for key in SECRET_KEYS {
+            let written = old.as_ref().and_then(|old| old.get(key));
+            entries.insert(key, written.unwrap_or_default().to_owned());
+        }
+        properties::write(entries.iter().map(|(k, v)| (*k, v.as_str())))
+    }
 }
 
 fn unknown_key(key: &str, place: &str) -> NamesrvConfigWarning {
@@ -458,6 +493,25 @@ mod tests {
             update("supportActingMaster=maybe").unwrap_err(),
             ConfigUpdateError::Invalid(_)
         ));
+    }
+
+    #[test]
+    fn secrets_are_not_shown_or_changed_and_stay_where_they_were_set() {
+        let file = "innerClientAuthenticationCredentials=from-file";
+        let variable = properties::environment_name(SECRET_KEYS[1]);
+        let (config, _) = load(file, &[(&variable, "from-variable")]).unwrap();
+        let other = &config.other_inner_client_authentication_credentials;
+        assert_eq!(other.0, "from-variable");
+        assert!(!format!("{config:?}{}", config.to_properties()).contains("from-"));
+        let written = Properties::parse(config.to_file(file.as_bytes()).as_bytes()).unwrap();
+        assert_eq!(
+            SECRET_KEYS.map(|key| written.get(key)),
+            [Some("from-file"), Some("")]
+        );
+        for key in SECRET_KEYS {
+            let update = Properties::parse(format!("{key}=new").as_bytes()).unwrap();
+            assert_eq!(config.updated(&update), Err(ConfigUpdateError::BlackListed));
+        }
     }
 
     /// If this fails after a change of the keys, run `mqnamesrv --keys > docs/namesrv-keys.md`.

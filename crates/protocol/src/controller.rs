@@ -7,6 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub mod admin;
+
 /// A field of CONTROLLER_ELECT_MASTER (1002) that upstream does not know: `true` lets the
 /// controller elect a member that may lack acknowledged messages.
 pub const ACCEPT_LOSS: &str = "acceptLoss";

@@ -1,0 +1,127 @@
+//! Headers and bodies of the requests that upstream's `mqadmin` sends to a controller.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::MemberId;
+use crate::body::BrokerMemberGroup;
+
+/// CONTROLLER_ELECT_MASTER (1002).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ElectMasterRequestHeader {
+    /// The cluster of the group; may be empty.
+    pub cluster_name: String,
+    /// The group.
+    pub broker_name: String,
+    /// The member that shall be master. Without one, or below 1, the controller chooses.
+    pub broker_id: Option<i64>,
+    /// Our own field [`super::ACCEPT_LOSS`].
+    pub accept_loss: bool,
+}
+
+/// The response to CONTROLLER_ELECT_MASTER (1002) and CONTROLLER_GET_REPLICA_INFO (1004).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ElectMasterResponseHeader {
+    /// The master's id in its group.
+    pub master_broker_id: MemberId,
+    /// The master's address for clients.
+    pub master_address: String,
+    /// [`super::GroupState::epoch`].
+    pub master_epoch: u64,
+    /// [`super::GroupState::version`], as far as it fits into an `int`.
+    pub sync_state_set_epoch: i32,
+    /// Our own field: what a forced election may have lost, in words.
+    pub estimated_loss: Option<String>,
+}
+
+/// The body of the response to CONTROLLER_ELECT_MASTER (1002).
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ElectMasterResponseBody {
+    /// All members.
+    pub broker_member_group: BrokerMemberGroup,
+    /// The members that are in sync.
+    pub sync_state_set: BTreeSet<MemberId>,
+}
+
+/// The body of the response to CONTROLLER_GET_REPLICA_INFO (1004).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SyncStateSet {
+    /// The members that are in sync.
+    pub sync_state_set: BTreeSet<MemberId>,
+    /// As in [`ElectMasterResponseHeader`].
+    pub sync_state_set_epoch: i32,
+}
+
+/// The response to CONTROLLER_GET_METADATA_INFO (1005).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct GetMetaDataResponseHeader {
+    /// `controllerDLegerGroup`.
+    pub group: String,
+    /// The leader's id in `controllerDLegerPeers`, if there is a leader.
+    pub controller_leader_id: Option<String>,
+    /// The leader's address there.
+    pub controller_leader_address: Option<String>,
+    /// Whether the responding server is the leader.
+    pub is_leader: bool,
+    /// `id:host:port;` for each server of the controller.
+    pub peers: String,
+}
+
+/// CLEAN_BROKER_DATA (1011).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CleanControllerBrokerDataRequestHeader {
+    /// The cluster of the group; may be empty.
+    pub cluster_name: String,
+    /// The group.
+    pub broker_name: String,
+    /// Member ids, separated by `;`. Empty: the whole group.
+    pub broker_controller_ids_to_clean: String,
+}
+
+/// The body of the response to CONTROLLER_GET_SYNC_STATE_DATA (1006), whose own body is a list of
+/// group names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BrokerReplicasInfo {
+    /// By `brokerName`.
+    pub replicas_info_table: BTreeMap<String, ReplicasInfo>,
+}
+
+/// One group in [`BrokerReplicasInfo`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ReplicasInfo {
+    /// `None` while the group has no master.
+    pub master_broker_id: Option<MemberId>,
+    /// The master's address for clients.
+    pub master_address: Option<String>,
+    /// [`super::GroupState::epoch`].
+    pub master_epoch: u64,
+    /// As in [`ElectMasterResponseHeader`].
+    pub sync_state_set_epoch: i32,
+    /// The members that are in sync.
+    pub in_sync_replicas: Vec<ReplicaIdentity>,
+    /// The other members.
+    pub not_in_sync_replicas: Vec<ReplicaIdentity>,
+}
+
+/// One member in [`ReplicasInfo`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ReplicaIdentity {
+    /// The group.
+    pub broker_name: String,
+    /// The member's id in its group.
+    pub broker_id: MemberId,
+    /// Its address for clients.
+    pub broker_address: String,
+    /// Whether its heartbeats arrive.
+    pub alive: bool,
+}
