@@ -2,10 +2,12 @@
 //! tables are on disk. Brokers repeat all other data every 30 seconds, and it is removed when their
 //! connection closes.
 //!
-//! Name servers do not know each other. The tables and their rules are in [`route_info`], without
-//! sockets or clocks; the requests are served in `processor`.
+//! Name servers do not exchange routes. The tables and their rules are in [`route_info`], without
+//! sockets or clocks; the requests are served in `processor`. Only for the election of masters do
+//! they know each other, in `controller`, which has files of its own.
 
 pub mod cli;
+mod controller;
 mod external;
 pub mod kv_config;
 mod metrics;
@@ -14,5 +16,6 @@ pub mod route_info;
 mod server;
 mod state;
 
+pub use self::controller::{ControllerStartError, InvalidControllerKey};
 pub use config::namesrv::NamesrvConfig;
 pub use server::{NameServer, NamesrvStartError};

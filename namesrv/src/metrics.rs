@@ -12,12 +12,12 @@ pub(crate) struct NamesrvMetrics {
 }
 
 impl NamesrvMetrics {
-    pub(crate) fn text(
+    pub(crate) fn page(
         &self,
         sizes: RouteTableSizes,
         config_hash: &str,
         tls: &TlsContext,
-    ) -> String {
+    ) -> MetricsPage {
         let mut page = MetricsPage::new(MetricLabels::new());
         page.requests(
             "rocketmq_namesrv_requests",
@@ -65,6 +65,6 @@ impl NamesrvMetrics {
             "hash of the file with which the process started",
             Info::new(hash),
         );
-        page.text()
+        page
     }
 }

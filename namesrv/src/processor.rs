@@ -20,6 +20,7 @@ use remoting::server::{RemotingRequestView, RemotingService};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
+use crate::controller::{ControllerRequestProcessor, is_admin_request};
 use crate::external;
 use crate::kv_config::KvNamespace;
 use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
@@ -43,6 +44,7 @@ pub(crate) struct NamesrvRequestProcessor {
     pub(crate) state: Arc<NamesrvState>,
     /// This port is for clients that cannot reach the brokers' own addresses.
     pub(crate) is_external: bool,
+    pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
 /// With `tls.server.authPeers`, all that is served without a certificate. None of these requests
@@ -79,8 +81,14 @@ impl RemotingService for NamesrvRequestProcessor {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
+        self.state.metrics.requests.count(request.header.code);
+        if let Some(controller) = &self.controller
+            && is_admin_request(request.header.code)
+            && !self.is_external
+        {
+            return controller.process(connection, None, &request, out);
+        }
         let command = request.to_command();
-        self.state.metrics.requests.count(command.code);
         if let Some(reply) = self.process_request(connection, local, &command)
             && !command.is_oneway()
         {
@@ -107,6 +115,12 @@ impl NamesrvRequestProcessor {
             return Some(RemotingCommand::error(
                 response::NO_PERMISSION,
                 "this port only tells clients where topics are",
+            ));
+        }
+        if is_admin_request(command.code) {
+            return Some(RemotingCommand::error(
+                response::REQUEST_CODE_NOT_SUPPORTED,
+                "this name server has no controller (enableControllerInNamesrv=false)",
             ));
         }
         if !READ_ONLY.contains(&command.code)
@@ -639,6 +653,7 @@ mod tests {
             pending_writes: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
             is_external: false,
+            controller: None,
         };
         let address = "127.0.0.1:1".parse().unwrap();
         let connection = Connection::detached(address, address);

@@ -16,6 +16,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::controller::{
+    ControllerRequestProcessor, ControllerServer, ControllerSettings, ControllerStartError,
+    InvalidControllerKey,
+};
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -35,33 +39,49 @@ pub enum NamesrvStartError {
     Tls(#[from] tls::TlsSetupError),
     #[error(transparent)]
     KvConfig(#[from] kv_config::KvConfigError),
+    #[error(transparent)]
+    ControllerKey(#[from] InvalidControllerKey),
+    #[error(transparent)]
+    Controller(#[from] ControllerStartError),
 }
 
 pub struct NameServer {
     address: SocketAddr,
     status: Arc<NamesrvHealthCheck>,
     http: Option<http::HealthProbeServer>,
+    controller: Option<(SocketAddr, ControllerServer)>,
     shutdown: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
 
-struct NamesrvHealthCheck(Arc<NamesrvState>);
+struct NamesrvHealthCheck {
+    state: Arc<NamesrvState>,
+    controller: Option<Arc<ControllerRequestProcessor>>,
+}
 
 impl HealthCheck for NamesrvHealthCheck {
     fn live(&self) -> Result<(), String> {
-        Ok(())
+        match &self.controller {
+            Some(controller) if !controller.is_running() => {
+                Err("the controller's thread has ended".to_owned())
+            }
+            _ => Ok(()),
+        }
     }
     fn ready(&self) -> Result<(), String> {
-        self.0.ready()
+        self.state.ready()
     }
     fn started(&self) -> Result<(), String> {
         Ok(())
     }
     fn metrics(&self) -> String {
-        let sizes = self.0.routes.read().sizes();
-        self.0
-            .metrics
-            .text(sizes, &self.0.config.load().config_hash, &self.0.tls)
+        let state = &self.state;
+        let sizes = state.routes.read().sizes();
+        let mut page = (state.metrics).page(sizes, &state.config.load().config_hash, &state.tls);
+        if let Some(controller) = &self.controller {
+            controller.add_metrics(&mut page);
+        }
+        page.text()
     }
 }
 
@@ -73,7 +93,7 @@ impl NameServer {
             .bind_address
             .parse()
             .map_err(|_| NamesrvStartError::BindAddress(config.bind_address.clone()))?;
-        let address = SocketAddr::new(ip, config.listen_port);
+        let controller_settings = ControllerSettings::read(&config)?;
         let file = (!config.tls_config_file.is_empty()).then(|| Path::new(&config.tls_config_file));
         let (settings, warnings) = tls::TlsSettings::read(file, &config.tls_options)?;
         for warning in warnings {
@@ -91,29 +111,31 @@ impl NameServer {
             ..defaults
         };
         let kv = KvConfigManager::load(&config.kv_config_path)?;
-        let listen_error = |source| NamesrvStartError::Listen {
-            address,
-            purpose: "listenPort",
-            source,
-        };
-        let (listener, address) = listen::bind(address).map_err(listen_error)?;
-        let listener = TcpListener::from_std(listener).map_err(listen_error)?;
+        let (listener, address) = bind(SocketAddr::new(ip, config.listen_port), "listenPort")?;
         let external = match config.external_listen_port {
             0 => None,
-            port => {
-                let address = SocketAddr::new(ip, port);
-                let listen_error = |source| NamesrvStartError::Listen {
-                    address,
-                    purpose: "externalListenPort",
-                    source,
-                };
-                let (listener, _) = listen::bind(address).map_err(listen_error)?;
-                Some(TcpListener::from_std(listener).map_err(listen_error)?)
+            port => Some(bind(SocketAddr::new(ip, port), "externalListenPort")?.0),
+        };
+        let shutdown = CancellationToken::new();
+        let stop_on_error = shutdown.clone().drop_guard();
+        let controller = match controller_settings {
+            None => None,
+            Some(mut settings) => {
+                let address = SocketAddr::new(ip, settings.port);
+                let (listener, address) = bind(address, "controllerDLegerPeers")?;
+                settings.set_port(address.port());
+                let started = ControllerServer::start(settings, listener, &server, &tls, &shutdown);
+                Some((address, started?))
             }
         };
 
         let (state, waiting) = NamesrvState::new(config, kv, Arc::clone(&tls));
-        let status = Arc::new(NamesrvHealthCheck(state.clone()));
+        let status = Arc::new(NamesrvHealthCheck {
+            state: state.clone(),
+            controller: controller
+                .as_ref()
+                .map(|(_, server)| Arc::clone(&server.processor)),
+        });
         let http = match http_port {
             0 => None,
             port if http_port_by_default => {
@@ -129,13 +151,13 @@ impl NameServer {
                 })?)
             }
         };
-        let shutdown = CancellationToken::new();
         let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
         let accept = |listener: TcpListener, is_external: bool| {
             let processor = Arc::new(NamesrvRequestProcessor {
                 pending_writes: in_hand.clone(),
                 state: state.clone(),
                 is_external,
+                controller: status.controller.clone(),
             });
             let (server, token) = (server.clone(), shutdown.clone());
             tokio::spawn(async move {
@@ -152,16 +174,23 @@ impl NameServer {
         tasks.push(tokio::spawn(state.run_scan(shutdown.clone())));
         tasks.push(tokio::spawn(tls.watch(shutdown.clone())));
         Ok(Self {
+            shutdown: stop_on_error.disarm(),
+            controller,
             address,
             status,
             http,
-            shutdown,
             tasks,
         })
     }
 
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// The address of the controller's port; `None` without `enableControllerInNamesrv`. With a
+    /// single entry in `controllerDLegerPeers`, port 0 takes a free port.
+    pub fn controller_address(&self) -> Option<SocketAddr> {
+        self.controller.as_ref().map(|(address, _)| *address)
     }
 
     /// Address of `/livez`, `/readyz` and `/metrics`; `None` if they are off.
@@ -182,6 +211,22 @@ impl NameServer {
                 tracing::error!("a task of the name server failed: {e}");
             }
         }
+        if let Some((_, controller)) = self.controller {
+            controller.join().await;
+        }
         drop(self.http);
     }
+}
+
+fn bind(
+    address: SocketAddr,
+    purpose: &'static str,
+) -> Result<(TcpListener, SocketAddr), NamesrvStartError> {
+    let failed = |source| NamesrvStartError::Listen {
+        address,
+        purpose,
+        source,
+    };
+    let (listener, address) = listen::bind(address).map_err(failed)?;
+    Ok((TcpListener::from_std(listener).map_err(failed)?, address))
 }

@@ -1,6 +1,11 @@
 //! Tests of a name server over real sockets, as brokers, clients and tools use it.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod controller;
+#[allow(unreachable_pub, reason = "the file belongs to a library")]
+#[path = "../../../tests/harness/src/ports.rs"]
+mod ports;
+
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -1,0 +1,153 @@
+//! The controller in the name server (`enableControllerInNamesrv`). The name servers of
+//! `controllerDLegerPeers` replicate the table of broker groups with Raft, and their leader elects
+//! masters as the crate `controller` decides. Routes do not depend on any of this.
+//!
+//! A request stages a change in `leadership`. The thread in `raft` writes all staged changes to
+//! `log` as one entry, and `requests` responds when that is committed. A heartbeat that changes
+//! nothing is answered from memory.
+
+mod leadership;
+mod log;
+mod raft;
+mod requests;
+mod settings;
+mod state;
+mod transport;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use remoting::metrics::MetricsPage;
+use remoting::server::{ServerConfig, serve};
+use remoting::{ClientConfig, RemotingClient, TlsContext};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use self::raft::RaftThread;
+use self::requests::ControllerPortService;
+pub(crate) use self::requests::{ControllerRequestProcessor, is_admin_request};
+pub(crate) use self::settings::ControllerSettings;
+pub use self::settings::InvalidControllerKey;
+use self::state::SharedControllerState;
+use self::transport::{MAX_QUEUED_MESSAGES, RaftEvent, RaftPeerSender};
+
+/// Fewer name servers have no majority when one of them is lost.
+const MIN_FAULT_TOLERANT_PEERS: usize = 3;
+
+/// Why the controller cannot start from its directory.
+#[derive(Debug, thiserror::Error)]
+#[error("controllerStorePath: {directory}: {reason}")]
+pub struct ControllerStartError {
+    directory: PathBuf,
+    reason: String,
+}
+
+/// The running controller of one name server.
+pub(crate) struct ControllerServer {
+    pub(crate) processor: Arc<ControllerRequestProcessor>,
+    raft_client: RemotingClient,
+    thread: std::thread::JoinHandle<()>,
+}
+
+impl ControllerServer {
+    /// Serves `listener` until `shutdown`.
+    pub(crate) fn start(
+        settings: ControllerSettings,
+        listener: TcpListener,
+        server: &ServerConfig,
+        tls: &Arc<TlsContext>,
+        shutdown: &CancellationToken,
+    ) -> Result<Self, ControllerStartError> {
+        if settings.peers.len() < MIN_FAULT_TOLERANT_PEERS {
+            tracing::warn!(
+                "controllerDLegerPeers has fewer than three name servers: while one of them is down, no master can be elected"
+            );
+        }
+        let (settings, shared) = (Arc::new(settings), Arc::new(SharedControllerState::new()));
+        let failed = |reason: String| ControllerStartError {
+            directory: settings.directory.clone(),
+            reason,
+        };
+        let client = || {
+            RemotingClient::new(ClientConfig {
+                tls: Some(Arc::clone(tls)),
+                credentials: settings.accounts.first().cloned().map(Arc::new),
+                ..ClientConfig::default()
+            })
+        };
+        let (events, received) = std::sync::mpsc::channel();
+        let processor = Arc::new(ControllerRequestProcessor::new(
+            Arc::clone(&settings),
+            Arc::clone(&shared),
+            events.clone(),
+            Arc::clone(tls),
+            client(),
+            shutdown.clone(),
+        ));
+        let (raft_client, mut outboxes) = (client(), BTreeMap::new());
+        for (&id, peer) in settings.peers.iter().filter(|(id, _)| **id != settings.id) {
+            let (outbox, bodies) = mpsc::channel(MAX_QUEUED_MESSAGES);
+            outboxes.insert(id, outbox);
+            let sender = RaftPeerSender {
+                id,
+                peer: peer.clone(),
+                identity: settings.identity(),
+                client: raft_client.clone(),
+                events: events.clone(),
+            };
+            let sending = shutdown
+                .clone()
+                .run_until_cancelled_owned(sender.run(bodies));
+            processor.tasks.spawn(sending);
+        }
+        let raft = RaftThread::open(Arc::clone(&settings), shared, outboxes)
+            .map_err(|error| failed(error.to_string()))?;
+        let thread = std::thread::Builder::new()
+            .name("controller".to_owned())
+            .spawn(move || raft.run(&received))
+            .map_err(|error| failed(format!("cannot start a thread: {error}")))?;
+        let server = ServerConfig {
+            authenticates: server.authenticates || !settings.accounts.is_empty(),
+            ..server.clone()
+        };
+        let service = Arc::new(ControllerPortService(Arc::clone(&processor)));
+        let serving = serve(listener, server, service, shutdown.clone());
+        processor.tasks.spawn(async move {
+            if let Err(error) = serving.await {
+                tracing::error!("the controller's listener failed: {error}");
+            }
+        });
+        Ok(Self {
+            processor,
+            raft_client,
+            thread,
+        })
+    }
+
+    /// Waits for everything to end, after the token of `start` was cancelled. The other name
+    /// servers see the connections close, and elect a leader at once.
+    pub(crate) async fn join(self) {
+        let _ = self.processor.events.send(RaftEvent::Stop);
+        self.processor.tasks.close();
+        self.processor.tasks.wait().await;
+        self.raft_client.shutdown().await;
+        self.processor.client.shutdown().await;
+        let joined = tokio::task::spawn_blocking(move || self.thread.join()).await;
+        if !matches!(joined, Ok(Ok(()))) {
+            tracing::error!("the controller's thread has failed");
+        }
+    }
+}
+
+impl ControllerRequestProcessor {
+    /// False after a panic of the Raft thread.
+    pub(crate) fn is_running(&self) -> bool {
+        self.events.send(RaftEvent::Wake).is_ok()
+    }
+
+    pub(crate) fn add_metrics(&self, page: &mut MetricsPage) {
+        self.shared.add_metrics(page);
+    }
+}

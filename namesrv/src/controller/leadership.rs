@@ -1,0 +1,202 @@
+//! What the controller's leader knows in one term: plain data, with the time as an argument.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use controller::LEADER_LEASE;
+use controller::election::Controller;
+use controller::table::{GroupChange, GroupTable};
+use protocol::controller::GroupState;
+
+/// Limit of the table as JSON, so that an entry fits into a frame. A group takes about 600 bytes.
+const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the controller's table is full: remove old groups with `mqadmin cleanBrokerMetadata`")]
+pub(super) struct TableFull;
+
+/// An entry that is in the log and not committed.
+struct TableProposal {
+    index: u64,
+    table: GroupTable,
+    groups: BTreeSet<String>,
+}
+
+pub(super) struct Leadership {
+    pub(super) term: u64,
+    pub(super) controller: Controller,
+    /// The committed table.
+    pub(super) table: GroupTable,
+    since: Duration,
+    /// Changes for the next entry, by group.
+    staged: BTreeMap<String, GroupChange>,
+    proposal: Option<TableProposal>,
+    /// The size of all rows as JSON, with staged and proposed changes.
+    table_bytes: usize,
+    /// How many followers make a majority with the leader.
+    followers_needed: usize,
+    /// For each follower, when the newest heartbeat that it has answered was sent.
+    confirmed: BTreeMap<u64, Duration>,
+}
+
+fn row_bytes(row: &GroupState) -> usize {
+    serde_json::to_vec(row).map_or(0, |json| json.len())
+}
+
+impl Leadership {
+    /// `table` has all entries of earlier terms.
+    pub(super) fn new(term: u64, table: GroupTable, voters: usize, now: Duration) -> Self {
+        Self {
+            term,
+            controller: Controller::new(now),
+            table_bytes: table.rows().map(row_bytes).sum(),
+            table,
+            since: now,
+            staged: BTreeMap::new(),
+            proposal: None,
+            followers_needed: voters / 2,
+            confirmed: BTreeMap::new(),
+        }
+    }
+
+    /// Notes that a follower was still in this term after `sent_at`.
+    pub(super) fn confirm(&mut self, follower: u64, sent_at: Duration) {
+        let confirmed = self.confirmed.entry(follower).or_default();
+        *confirmed = sent_at.max(*confirmed);
+    }
+
+    /// Whether no other leader can have been elected more than [`LEADER_LEASE`] ago.
+    pub(super) fn has_lease(&self, now: Duration) -> bool {
+        let recent = (self.confirmed.values()).filter(|sent_at| now < **sent_at + LEADER_LEASE);
+        recent.count() >= self.followers_needed
+    }
+
+    /// Whether the leader has no lease, and is not just waiting for its first one.
+    pub(super) fn is_cut_off(&self, now: Duration) -> bool {
+        !self.has_lease(now) && now >= self.since + LEADER_LEASE
+    }
+
+    /// Whether the outcome of a change of this group is unknown.
+    pub(super) fn is_changing(&self, group: &str) -> bool {
+        self.staged.contains_key(group)
+            || (self.proposal.as_ref()).is_some_and(|proposal| proposal.groups.contains(group))
+    }
+
+    /// Adds a change to the next entry. Its group must not be changing.
+    pub(super) fn stage(&mut self, change: GroupChange) -> Result<(), TableFull> {
+        debug_assert!(!self.is_changing(&change.group));
+        let old = self.table.get(&change.group).map_or(0, row_bytes);
+        let new = change.state.as_ref().map_or(0, row_bytes);
+        let bytes = self.table_bytes + new - old;
+        if new > old && bytes > MAX_TABLE_BYTES {
+            return Err(TableFull);
+        }
+        self.table_bytes = bytes;
+        self.staged.insert(change.group.clone(), change);
+        Ok(())
+    }
+
+    /// The table for the entry `index`, unless an entry is in flight. Without changes there is one
+    /// only if it `is_needed` to compact the log.
+    pub(super) fn propose(&mut self, index: u64, is_needed: bool) -> Option<&GroupTable> {
+        if self.proposal.is_some() || self.staged.is_empty() && !is_needed {
+            return None;
+        }
+        let (mut table, mut groups) = (self.table.clone(), BTreeSet::new());
+        for (group, change) in std::mem::take(&mut self.staged) {
+            let is_applied = table.apply(change);
+            debug_assert!(is_applied, "a group has one change at a time");
+            groups.insert(group);
+        }
+        let proposal = TableProposal {
+            index,
+            table,
+            groups,
+        };
+        Some(&self.proposal.insert(proposal).table)
+    }
+
+    /// Notes that the log is committed up to `index`. Returns the rows that have changed, each with
+    /// the row before it.
+    pub(super) fn commit(&mut self, index: u64) -> Vec<(Option<GroupState>, GroupState)> {
+        let Some(proposal) = self.proposal.take_if(|proposal| proposal.index <= index) else {
+            return Vec::new();
+        };
+        let old = std::mem::replace(&mut self.table, proposal.table);
+        let rows = proposal.groups.iter().filter_map(|g| self.table.get(g));
+        rows.map(|row| (old.get(&row.group).cloned(), row.clone()))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use protocol::controller::{Election, ElectionReason};
+
+    use super::*;
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    fn creation(group: &str, cluster: String) -> GroupChange {
+        let state = GroupState {
+            cluster,
+            group: group.to_owned(),
+            version: 1,
+            log_id: 1,
+            epoch: 1,
+            master: 1,
+            master_session: 1,
+            in_sync: BTreeSet::new(),
+            members: BTreeMap::new(),
+            election: Election {
+                reason: ElectionReason::Created,
+                previous_master: None,
+                time_ms: 0,
+            },
+        };
+        GroupChange {
+            group: group.to_owned(),
+            expected_version: None,
+            state: Some(state),
+        }
+    }
+
+    #[test]
+    fn the_lease_counts_from_the_sending_of_heartbeats_that_a_majority_has_answered() {
+        let mut leader = Leadership::new(1, GroupTable::default(), 5, ms(0));
+        leader.confirm(2, ms(300));
+        assert!(!leader.has_lease(ms(300)) && !leader.is_cut_off(ms(300)));
+        leader.confirm(3, ms(100));
+        leader.confirm(3, ms(50));
+        assert!(leader.has_lease(ms(99) + LEADER_LEASE));
+        assert!(leader.is_cut_off(ms(100) + LEADER_LEASE));
+        assert!(Leadership::new(1, GroupTable::default(), 1, ms(0)).has_lease(ms(9_000)));
+    }
+
+    #[test]
+    fn a_group_is_changing_until_its_entry_is_committed() {
+        let mut leader = Leadership::new(1, GroupTable::default(), 3, ms(0));
+        assert!(leader.propose(5, false).is_none());
+        leader.stage(creation("a", String::new())).unwrap();
+        assert!(leader.is_changing("a") && !leader.is_changing("b"));
+        assert!(leader.propose(5, false).is_some());
+        leader.stage(creation("b", String::new())).unwrap();
+        assert!(leader.propose(6, true).is_none());
+        assert!(leader.commit(4).is_empty());
+        assert!(leader.is_changing("a") && leader.table.get("a").is_none());
+        assert_eq!(leader.commit(5).len(), 1);
+        assert!(!leader.is_changing("a") && leader.is_changing("b"));
+        assert_eq!(leader.propose(6, false).unwrap().rows().len(), 2);
+    }
+
+    #[test]
+    fn the_table_is_bounded() {
+        let mut leader = Leadership::new(1, GroupTable::default(), 3, ms(0));
+        let half = || "x".repeat(MAX_TABLE_BYTES / 2);
+        leader.stage(creation("a", half())).unwrap();
+        assert_eq!(leader.stage(creation("b", half())), Err(TableFull));
+        assert!(!leader.is_changing("b"));
+    }
+}

@@ -1,0 +1,378 @@
+//! The controller's Raft log and hard state on disk.
+//!
+//! An entry holds the whole table, so the log needs nothing from before its last committed table,
+//! and a snapshot needs no content. The log is thus a few entries long, and its file is replaced as
+//! a whole.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use broker_raft::entry::{
+    HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
+};
+use controller::table::GroupTable;
+use serde::{Deserialize, Serialize};
+
+use crate::kv_config::write_atomically;
+
+const LOG_FILE: &str = "log";
+const HARD_STATE_FILE: &str = "state";
+/// The frame of an entry without a table. Other frames are a table as JSON.
+const EMPTY_FRAME: &str = "null";
+
+/// Why the controller's directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ControllerStoreError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(
+        "the file `{0}` is damaged or missing: delete the directory, and this name server copies the state of the others"
+    )]
+    Damaged(&'static str),
+    #[error(
+        "it belongs to the controller {stored}, but controllerDLegerGroup and controllerDLegerPeers say {configured}. The name and the ids of a controller cannot change: restore them, or begin again with an empty controllerStorePath on all name servers"
+    )]
+    OtherController { stored: String, configured: String },
+}
+
+/// The file is the CRC-32 of this JSON as 8 hex digits, followed by the JSON.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct LogFileContents {
+    /// See `ControllerSettings::identity`.
+    controller: String,
+    base_index: u64,
+    base_term: u64,
+    base_position: u64,
+    entries: Vec<StoredEntry>,
+}
+
+impl LogFileContents {
+    fn encode(&self) -> io::Result<String> {
+        let json = serde_json::to_string(self)?;
+        Ok(format!("{:08x}{json}", crc32fast::hash(json.as_bytes())))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (crc, json) = bytes.split_at_checked(8)?;
+        let is_intact = crc == format!("{:08x}", crc32fast::hash(json)).as_bytes();
+        serde_json::from_slice(json).ok().filter(|_| is_intact)
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredEntry {
+    term: u64,
+    /// The length of all earlier frames.
+    position: u64,
+    frame: String,
+}
+
+fn kind_of(frame: &str) -> RaftEntryKind {
+    if frame == EMPTY_FRAME {
+        RaftEntryKind::Empty
+    } else {
+        RaftEntryKind::Tables
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct HardStateFile(PathBuf);
+
+impl HardStateStore for HardStateFile {
+    fn save(&mut self, state: &HardState) -> io::Result<()> {
+        write_atomically(&self.0, &state.encode())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct TableLog {
+    path: PathBuf,
+    contents: LogFileContents,
+    persisted: u64,
+    /// The frame that the leader is proposing.
+    proposed: Option<String>,
+}
+
+fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Opens or creates the files of the controller `identity`.
+pub(super) fn open(
+    directory: &Path,
+    identity: String,
+) -> Result<(TableLog, HardStateFile, Option<HardState>), ControllerStoreError> {
+    use ControllerStoreError::Damaged;
+    let (path, state_path) = (directory.join(LOG_FILE), directory.join(HARD_STATE_FILE));
+    let state = read_if_exists(&state_path)?
+        .map(|bytes| HardState::decode(&bytes).ok_or(Damaged(HARD_STATE_FILE)))
+        .transpose()?;
+    let contents = match read_if_exists(&path)? {
+        Some(bytes) => LogFileContents::decode(&bytes).ok_or(Damaged(LOG_FILE))?,
+        // The log is created first, so acknowledged entries are gone.
+        None if state.is_some() => return Err(Damaged(LOG_FILE)),
+        None => LogFileContents::default(),
+    };
+    // A name server that has not seen a term has promised nothing, so a typo can be corrected.
+    let is_unused = state.as_ref().is_none_or(|state| state.term == 0)
+        && contents.entries.is_empty()
+        && contents.base_index == 0;
+    if !is_unused && contents.controller != identity {
+        return Err(ControllerStoreError::OtherController {
+            stored: contents.controller,
+            configured: identity,
+        });
+    }
+    let mut log = TableLog {
+        path,
+        contents: LogFileContents {
+            controller: identity,
+            ..contents
+        },
+        persisted: 0,
+        proposed: None,
+    };
+    // The last process may have ended before its write was synced.
+    log.sync()?;
+    Ok((log, HardStateFile(state_path), state.filter(|_| !is_unused)))
+}
+
+impl TableLog {
+    /// Makes all entries durable.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        write_atomically(&self.path, self.contents.encode()?.as_bytes())?;
+        self.persisted = self.last_index();
+        Ok(())
+    }
+
+    pub(super) fn entry_count(&self) -> usize {
+        self.contents.entries.len()
+    }
+
+    /// The position of the next frame.
+    pub(super) fn end(&self) -> u64 {
+        let last = self.entry(self.last_index());
+        last.map_or(self.contents.base_position, |entry| entry.end())
+    }
+
+    /// Keeps a frame for the next [`RaftEntryLog::adopt`].
+    pub(super) fn set_proposed(&mut self, frame: String) {
+        self.proposed = Some(frame);
+    }
+
+    /// The table of the last entry that has one.
+    pub(super) fn last_table(&self) -> io::Result<GroupTable> {
+        let mut frames = self.contents.entries.iter().rev().map(|e| &e.frame);
+        match frames.find(|frame| *frame != EMPTY_FRAME) {
+            Some(frame) => Ok(serde_json::from_str(frame)?),
+            None => Ok(GroupTable::default()),
+        }
+    }
+
+    /// Drops the entries before the last table up to `applied`. The file follows at the next sync.
+    pub(super) fn compact(&mut self, applied: u64) {
+        let has_table = |entry: &RaftEntryDescriptor| entry.kind == RaftEntryKind::Tables;
+        let indices = (self.contents.base_index + 2..=applied).rev();
+        let first = indices.filter_map(|i| self.entry(i)).find(has_table);
+        let Some(last_dropped) = first.and_then(|first| self.entry(first.index - 1)) else {
+            return;
+        };
+        let contents = &mut self.contents;
+        let dropped = (last_dropped.index - contents.base_index) as usize;
+        contents.entries.drain(..dropped);
+        contents.base_index = last_dropped.index;
+        contents.base_term = last_dropped.term;
+        contents.base_position = last_dropped.end();
+    }
+
+    fn stored(&self, index: u64) -> Option<&StoredEntry> {
+        let offset = index.checked_sub(self.contents.base_index + 1)?;
+        self.contents.entries.get(usize::try_from(offset).ok()?)
+    }
+
+    fn push(&mut self, entry: &RaftEntryDescriptor, frame: String) -> io::Result<()> {
+        if entry.index != self.last_index() + 1 {
+            return Err(io::Error::other("an entry does not follow the last one"));
+        }
+        self.contents.entries.push(StoredEntry {
+            term: entry.term,
+            position: entry.position,
+            frame,
+        });
+        Ok(())
+    }
+}
+
+impl RaftEntryLog for TableLog {
+    fn base(&self) -> RaftLogBase {
+        RaftLogBase {
+            index: self.contents.base_index,
+            term: self.contents.base_term,
+            position: self.contents.base_position,
+        }
+    }
+
+    fn last_index(&self) -> u64 {
+        self.contents.base_index + self.contents.entries.len() as u64
+    }
+
+    fn term(&self, index: u64) -> Option<u64> {
+        if index == self.contents.base_index {
+            return Some(self.contents.base_term);
+        }
+        Some(self.stored(index)?.term)
+    }
+
+    fn entry(&self, index: u64) -> Option<RaftEntryDescriptor> {
+        let stored = self.stored(index)?;
+        Some(RaftEntryDescriptor {
+            index,
+            term: stored.term,
+            position: stored.position,
+            len: u32::try_from(stored.frame.len()).ok()?,
+            kind: kind_of(&stored.frame),
+        })
+    }
+
+    fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
+        let stored = self.stored(entry.index).filter(|e| e.term == entry.term);
+        out.extend_from_slice(stored.ok_or(io::ErrorKind::NotFound)?.frame.as_bytes());
+        Ok(())
+    }
+
+    fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>> {
+        let mut frame = Vec::new();
+        self.read(entry, &mut frame)?;
+        Ok(frame)
+    }
+
+    fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool {
+        std::str::from_utf8(frame).is_ok_and(|frame| {
+            entry.kind == kind_of(frame)
+                && (frame == EMPTY_FRAME || serde_json::from_str::<GroupTable>(frame).is_ok())
+        })
+    }
+
+    fn has_room(&mut self, _bytes: u64) -> bool {
+        true
+    }
+
+    fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()> {
+        let frame = std::str::from_utf8(frame).map_err(io::Error::other)?;
+        self.push(entry, frame.to_owned())
+    }
+
+    fn append_own(
+        &mut self,
+        index: u64,
+        term: u64,
+        kind: RaftEntryKind,
+        _payload: &[u8],
+    ) -> io::Result<RaftEntryDescriptor> {
+        if kind != RaftEntryKind::Empty {
+            return Err(io::Error::other("the controller's members do not change"));
+        }
+        let entry = RaftEntryDescriptor {
+            index,
+            term,
+            position: self.end(),
+            len: EMPTY_FRAME.len() as u32,
+            kind,
+        };
+        self.push(&entry, EMPTY_FRAME.to_owned())?;
+        Ok(entry)
+    }
+
+    fn adopt(&mut self, entry: &RaftEntryDescriptor) -> io::Result<()> {
+        let frame = self.proposed.take().ok_or(io::ErrorKind::NotFound)?;
+        self.push(entry, frame)
+    }
+
+    fn truncate_from(&mut self, index: u64) -> io::Result<()> {
+        let kept = index.saturating_sub(self.contents.base_index + 1);
+        self.contents.entries.truncate(kept as usize);
+        self.sync()
+    }
+
+    fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
+        self.contents.entries.clear();
+        self.contents.base_index = base.index;
+        self.contents.base_term = base.term;
+        self.contents.base_position = base.position;
+        self.sync()
+    }
+
+    fn persisted(&self) -> u64 {
+        self.persisted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broker_raft::entry::{Membership, RaftMemberRecoveryState};
+
+    use super::*;
+
+    /// A log with these frames, and a hard state of term 1.
+    fn write(directory: &Path, frames: &[&str]) -> TableLog {
+        let (mut log, mut file, _) = open(directory, "g(n0)".to_owned()).unwrap();
+        let state = HardState {
+            term: 1,
+            vote: 1,
+            commit: 0,
+            standing: RaftMemberRecoveryState::Recovered,
+            session: 1,
+            confs: vec![(0, Membership::of_voters([(1, String::new())]))],
+        };
+        file.save(&state).unwrap();
+        for frame in frames {
+            let entry = RaftEntryDescriptor {
+                index: log.last_index() + 1,
+                term: 1,
+                position: log.end(),
+                len: frame.len() as u32,
+                kind: kind_of(frame),
+            };
+            assert!(log.verify(&entry, frame.as_bytes()));
+            log.append(&entry, frame.as_bytes()).unwrap();
+        }
+        assert_eq!(log.persisted(), 0);
+        log.sync().unwrap();
+        log
+    }
+
+    #[test]
+    fn compaction_keeps_the_last_applied_table_and_all_behind_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = write(directory.path(), &["null", "{}", "{}", "null", "{}"]);
+        let third = log.entry(3).unwrap();
+        log.compact(4);
+        log.sync().unwrap();
+        let (log, ..) = open(directory.path(), "g(n0)".to_owned()).unwrap();
+        assert_eq!((log.base().index, log.persisted()), (2, 5));
+        assert_eq!(log.base().position, third.position);
+        assert_eq!((log.entry(2), log.entry(3)), (None, Some(third)));
+    }
+
+    #[test]
+    fn files_that_are_damaged_or_of_another_controller_are_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let error = |identity: &str| {
+            let opened = open(directory.path(), identity.to_owned());
+            opened.unwrap_err().to_string()
+        };
+        open(directory.path(), "typo(n0)".to_owned()).unwrap();
+        write(directory.path(), &["{}"]);
+        assert!(error("g(n0,n1,n2)").contains("cannot change"));
+        let path = directory.path().join(LOG_FILE);
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(&path, text.replace("\"term\":1", "\"term\":0")).unwrap();
+        assert!(error("g(n0)").contains("`log` is damaged"));
+        std::fs::remove_file(&path).unwrap();
+        assert!(error("g(n0)").contains("`log` is damaged or missing"));
+    }
+}

@@ -1,0 +1,302 @@
+//! The thread that drives the controller's Raft member, and does all of its file I/O.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
+use broker_raft::gate::RaftProposalGate;
+use broker_raft::member::{
+    LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError, RaftRole, RaftSettings, TICK_MS,
+};
+use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
+use bytes::Bytes;
+use protocol::controller::GroupState;
+use remoting::LogThrottle;
+use tokio::sync::mpsc;
+
+use super::leadership::Leadership;
+use super::log::{self, ControllerStoreError, HardStateFile, TableLog};
+use super::settings::ControllerSettings;
+use super::state::{SharedControllerState, wall_clock_ms};
+use super::transport::{self, RaftEvent};
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
+/// A leader that is silent for this many ticks counts as lost: 800 ms. That is less than in a
+/// dledger group, because a needless election here interrupts no client.
+const LEADER_SILENCE_TICKS: u64 = 40;
+/// Each election adds an empty entry. Beyond this many entries the leader writes the table again,
+/// so that the log can be compacted.
+const MAX_LOG_ENTRIES: usize = 32;
+/// Pause before the member is started again from its files, after it has failed.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RaftThreadError {
+    #[error(transparent)]
+    Store(#[from] ControllerStoreError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Member(RaftMemberError),
+}
+
+impl From<RaftMemberError> for RaftThreadError {
+    fn from(error: RaftMemberError) -> Self {
+        match error {
+            RaftMemberError::Io(error) => Self::Io(error),
+            other => Self::Member(other),
+        }
+    }
+}
+
+pub(super) struct RaftThread {
+    settings: Arc<ControllerSettings>,
+    shared: Arc<SharedControllerState>,
+    /// The queue of each other peer.
+    outboxes: BTreeMap<u64, mpsc::Sender<Bytes>>,
+    member: RaftMember<TableLog, HardStateFile>,
+    gate: Arc<RaftProposalGate>,
+    /// Ticks since the last message of the leader.
+    silent_ticks: u64,
+}
+
+impl RaftThread {
+    pub(super) fn open(
+        settings: Arc<ControllerSettings>,
+        shared: Arc<SharedControllerState>,
+        outboxes: BTreeMap<u64, mpsc::Sender<Bytes>>,
+    ) -> Result<Self, RaftThreadError> {
+        let (log, file, saved) = log::open(&settings.directory, settings.identity())?;
+        // Only one entry is in flight, so the gate needs no limit.
+        let gate = Arc::new(RaftProposalGate::new(u64::MAX));
+        let raft = RaftSettings {
+            id: settings.id,
+            // Addresses always come from the configuration.
+            conf: Membership::of_voters(settings.peers.keys().map(|id| (*id, String::new()))),
+            preferred: None,
+            unclean: false,
+            tables: log.last_index(),
+            now_ms: wall_clock_ms().unsigned_abs(),
+            seed: fastrand::u64(..),
+        };
+        let mut member = RaftMember::new(raft, saved, log, file, Arc::clone(&gate))?;
+        if settings.peers.len() == 1 {
+            // There is no other leader to wait for.
+            for _ in 0..2 * LEADERLESS_ELECTION_TICKS {
+                member.tick()?;
+            }
+        }
+        Ok(Self {
+            settings,
+            shared,
+            outboxes,
+            member,
+            gate,
+            silent_ticks: 0,
+        })
+    }
+
+    /// Runs until it is stopped. After a failure, such as a full disk, it begins again from the
+    /// files, as a new process would.
+    pub(super) fn run(self, events: &Receiver<RaftEvent>) {
+        let (settings, shared) = (Arc::clone(&self.settings), Arc::clone(&self.shared));
+        let outboxes = self.outboxes.clone();
+        let mut outage = LogThrottle::default();
+        let mut opened = Ok(self);
+        loop {
+            let ended = opened.and_then(|mut thread| thread.serve(events));
+            {
+                let mut state = shared.state.lock();
+                (state.followed, state.leadership) = (None, None);
+            }
+            shared.round_ended.notify_waiters();
+            let Err(error) = ended else { return };
+            if outage.record_failure(Instant::now(), &error.to_string()) {
+                let directory = settings.directory.display();
+                tracing::error!(
+                    "controller: cannot take part, and tries again: {directory}: {error}"
+                );
+            }
+            let until = Instant::now() + RESTART_PAUSE;
+            while let Some(left) = until.checked_duration_since(Instant::now()) {
+                if let Ok(RaftEvent::Stop) | Err(RecvTimeoutError::Disconnected) =
+                    events.recv_timeout(left)
+                {
+                    return;
+                }
+            }
+            opened = Self::open(Arc::clone(&settings), Arc::clone(&shared), outboxes.clone());
+        }
+    }
+
+    fn serve(&mut self, events: &Receiver<RaftEvent>) -> Result<(), RaftThreadError> {
+        let mut next_tick = Instant::now();
+        loop {
+            match events.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
+                Ok(RaftEvent::Message(message, frames, _permit)) => self.step(*message, &frames)?,
+                Ok(RaftEvent::PeerLost(id)) => self.member.peer_lost(id),
+                Ok(RaftEvent::Wake) | Err(RecvTimeoutError::Timeout) => {}
+                Ok(RaftEvent::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            }
+            let now = Instant::now();
+            if now >= next_tick {
+                // Missed ticks are left out: a pause of this process says nothing about others.
+                next_tick = now + TICK;
+                self.tick()?;
+            }
+            self.finish_round()?;
+        }
+    }
+
+    fn tick(&mut self) -> Result<(), RaftMemberError> {
+        self.silent_ticks += 1;
+        let leader = self.member.role().leader;
+        if let Some(leader) = leader.filter(|leader| *leader != self.settings.id)
+            && self.silent_ticks >= LEADER_SILENCE_TICKS
+        {
+            self.member.peer_lost(leader);
+        }
+        self.member.tick()
+    }
+
+    fn step(&mut self, message: RaftPeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
+        // A member with an empty volume may have voted in a later term, so it confirms nothing.
+        if message.kind == RaftPeerMessageType::HeartbeatResponse
+            && !message.unsure
+            && let Ok(stamp) = <[u8; 8]>::try_from(message.context.as_slice())
+            && let Some(own) = &mut self.shared.state.lock().leadership
+            && own.term == message.term
+        {
+            let sent_at = Duration::from_micros(u64::from_be_bytes(stamp));
+            if sent_at <= self.shared.now() {
+                own.confirm(message.from, sent_at);
+            }
+        }
+        let from = message.from;
+        self.member.step(message, frames)?;
+        if self.member.role().leader == Some(from) {
+            self.silent_ticks = 0;
+        }
+        Ok(())
+    }
+
+    /// Does what the member asks for, until all entries are synced.
+    fn finish_round(&mut self) -> Result<(), RaftThreadError> {
+        loop {
+            self.publish()?;
+            self.propose()?;
+            // Followers write while the leader does. The member holds acknowledgements back.
+            for message in self.member.take_output().messages {
+                self.send(message);
+            }
+            let applied = self.member.compactable();
+            let log = self.member.log_mut();
+            log.compact(applied);
+            if log.persisted() == log.last_index() {
+                return Ok(());
+            }
+            log.sync()?;
+            self.member.persisted()?;
+        }
+    }
+
+    /// Shows the role and what is committed to the tasks of requests.
+    fn publish(&mut self) -> Result<(), RaftThreadError> {
+        let (role, applied) = (self.member.role(), self.member.compactable());
+        let leads = role.role == RaftRole::Leading;
+        let followed = role.leader.filter(|leader| *leader != self.settings.id);
+        let mut state = self.shared.state.lock();
+        let is_new_leader = followed.is_some() && followed != state.followed;
+        (state.term, state.followed) = (role.term, followed);
+        let ended = (state.leadership).take_if(|own| !leads || own.term != role.term);
+        let begins = leads && state.leadership.is_none();
+        if begins {
+            // The member is `Leading` only when the entries of earlier terms are committed.
+            let (table, voters) = (self.member.log().last_table()?, self.settings.peers.len());
+            state.leadership = Some(Leadership::new(role.term, table, voters, self.shared.now()));
+        }
+        let changed = (state.leadership.as_mut()).map_or_else(Vec::new, |own| own.commit(applied));
+        for (old, row) in &changed {
+            if old.as_ref().is_none_or(|old| old.epoch != row.epoch) {
+                let reason = row.election.reason.to_string();
+                *state.elections.entry(reason).or_default() += 1;
+            }
+        }
+        drop(state);
+        self.shared.round_ended.notify_waiters();
+
+        if ended.is_some() {
+            tracing::warn!("controller: no longer the leader");
+        }
+        if begins {
+            tracing::info!("controller: leader in term {}", role.term);
+        }
+        if let Some(leader) = followed.and_then(|id| self.settings.peers.get(&id))
+            && is_new_leader
+        {
+            tracing::info!("controller: follows {} in term {}", leader.name, role.term);
+        }
+        for (old, row) in &changed {
+            log_change(old.as_ref(), row);
+        }
+        Ok(())
+    }
+
+    /// Proposes the staged changes as one entry.
+    fn propose(&mut self) -> Result<(), RaftThreadError> {
+        if self.gate.check().is_err() {
+            return Ok(());
+        }
+        let log = self.member.log_mut();
+        let (index, is_long) = (log.last_index() + 1, log.entry_count() > MAX_LOG_ENTRIES);
+        let (term, frame) = {
+            let mut state = self.shared.state.lock();
+            let Some(own) = &mut state.leadership else {
+                return Ok(());
+            };
+            let term = own.term;
+            let Some(table) = own.propose(index, is_long) else {
+                return Ok(());
+            };
+            (term, serde_json::to_string(table).map_err(io::Error::from)?)
+        };
+        let (kind, length) = (RaftEntryKind::Tables, frame.len() as u32);
+        let stamped = self.gate.stamp_as(term, index, kind, log.end(), length);
+        log.set_proposed(frame);
+        self.member.propose_pending()?;
+        // Otherwise the commit of another entry with this index would pass for that of the table.
+        if stamped.is_err() || self.member.log().term(index) != Some(term) {
+            return Err(RaftMemberError::State("the leader could not append an entry").into());
+        }
+        Ok(())
+    }
+
+    fn send(&self, mut message: RaftPeerMessage) {
+        // The follower returns the context, so the lease counts from the time of sending.
+        if message.kind == RaftPeerMessageType::Heartbeat && message.context.is_empty() {
+            let now_us = u64::try_from(self.shared.now().as_micros()).unwrap_or(u64::MAX);
+            message.context = now_us.to_be_bytes().to_vec();
+        }
+        if let Some(outbox) = self.outboxes.get(&message.to)
+            && let Ok(place) = outbox.try_reserve()
+            && let Ok(body) = transport::encode(&message, self.member.log())
+        {
+            place.send(body);
+        }
+    }
+}
+
+fn log_change(old: Option<&GroupState>, row: &GroupState) {
+    let (group, in_sync) = (row.group.escape_debug(), &row.in_sync);
+    if old.is_none_or(|old| old.epoch != row.epoch) {
+        let (master, epoch, reason) = (row.master, row.epoch, row.election.reason);
+        tracing::info!(
+            "controller: member {master} is the master of {group} in epoch {epoch} ({reason}); in sync: {in_sync:?}"
+        );
+    } else if old.is_some_and(|old| old.in_sync != *in_sync) {
+        tracing::info!("controller: in sync in {group}: {in_sync:?}");
+    }
+}

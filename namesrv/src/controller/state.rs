@@ -1,0 +1,120 @@
+//! What the Raft thread and the tasks of requests share.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use protocol::controller::{ElectionReason, GroupStatus};
+use remoting::metrics::MetricsPage;
+use tokio::sync::Notify;
+
+use super::leadership::Leadership;
+
+/// Each has a series from the start, so that its first election is an increase.
+const ELECTION_REASONS: [ElectionReason; 7] = [
+    ElectionReason::Created,
+    ElectionReason::MasterLost,
+    ElectionReason::MasterRestarted,
+    ElectionReason::Requested,
+    ElectionReason::MasterResigned,
+    ElectionReason::LongestLog,
+    ElectionReason::Forced,
+];
+
+#[derive(Default)]
+pub(super) struct ControllerState {
+    pub(super) term: u64,
+    /// The Raft id of the leader that this name server follows.
+    pub(super) followed: Option<u64>,
+    /// Set while this name server leads and has applied all earlier terms.
+    pub(super) leadership: Option<Leadership>,
+    /// The elections of masters that this process has committed, by reason.
+    pub(super) elections: BTreeMap<String, u64>,
+}
+
+impl ControllerState {
+    /// The leadership, while a majority confirms it.
+    pub(super) fn confirmed(&self, now: Duration) -> Option<&Leadership> {
+        self.leadership.as_ref().filter(|own| own.has_lease(now))
+    }
+}
+
+pub(super) struct SharedControllerState {
+    /// Never held during I/O, so a slow disk delays only the groups that are changing.
+    pub(super) state: Mutex<ControllerState>,
+    /// Notified after each round of the Raft thread, so at least once in a tick.
+    pub(super) round_ended: Notify,
+    started: Instant,
+}
+
+impl SharedControllerState {
+    pub(super) fn new() -> Self {
+        let state = ControllerState {
+            elections: ELECTION_REASONS.map(|r| (r.to_string(), 0)).into(),
+            ..ControllerState::default()
+        };
+        Self {
+            state: Mutex::new(state),
+            round_ended: Notify::new(),
+            started: Instant::now(),
+        }
+    }
+
+    /// The monotonic clock of all decisions.
+    pub(super) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(super) fn add_metrics(&self, page: &mut MetricsPage) {
+        let state = self.state.lock();
+        let now = self.now();
+        let own = state.confirmed(now);
+        page.flag(
+            "rocketmq_controller_is_leader",
+            "1 on the name server that leads the controller",
+            own.is_some(),
+        );
+        page.flag(
+            "rocketmq_controller_has_leader",
+            "1 if this name server leads the controller or follows its leader",
+            own.is_some() || state.followed.is_some(),
+        );
+        page.gauge(
+            "rocketmq_controller_term",
+            "Raft term of the controller",
+            state.term,
+        );
+        let groups = own.map_or_else(Vec::new, |own| own.controller.status(&own.table, now));
+        // A group of which nothing runs may have been removed on purpose.
+        let is_running = |group: &&GroupStatus| group.members.values().any(|m| m.is_alive);
+        let row = |group: &GroupStatus| {
+            let labels = vec![
+                ("cluster", label(&group.cluster)),
+                ("broker_name", label(&group.group)),
+            ];
+            (labels, i64::from(group.problem.is_some()))
+        };
+        page.gauges(
+            "rocketmq_controller_group_without_master",
+            "on the leader, for each group with a running member: 1 if it has no master",
+            groups.iter().filter(is_running).map(row).collect(),
+        );
+        let elections = state.elections.iter();
+        page.counters(
+            "rocketmq_controller_elections",
+            "masters that this name server has elected as leader, by reason",
+            (elections.map(|(reason, count)| (vec![("reason", reason.clone())], *count))).collect(),
+        );
+    }
+}
+
+/// A name from the network as the value of a label, which the encoder does not escape.
+fn label(name: &str) -> String {
+    name.replace(|c: char| c == '"' || c == '\\' || c.is_control(), "_")
+}
+
+/// The wall clock in ms since 1970.
+pub(super) fn wall_clock_ms() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.map_or(0, |now| i64::try_from(now.as_millis()).unwrap_or(i64::MAX))
+}

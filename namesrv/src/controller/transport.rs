@@ -1,0 +1,95 @@
+//! Raft messages as requests CONTROLLER_RAFT_MESSAGE. The body is the length of the encoded message
+//! (4 bytes, big-endian), the message, and the frames of its entries. The response only says that
+//! the message has arrived, which shows a dead connection or a wrong account.
+
+use std::io;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+
+use broker_raft::entry::RaftEntryLog;
+use broker_raft::message::{MAX_ENCODED, RaftPeerMessage};
+use bytes::Bytes;
+use protocol::{RemotingCommand, request_code};
+use remoting::{LogThrottle, RemotingClient};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::settings::ControllerPeer;
+
+/// The field with the sender's `ControllerSettings::identity`.
+pub(super) const IDENTITY_FIELD: &str = "controller";
+/// Limit of the messages that wait for one peer. Raft repeats what is dropped.
+pub(super) const MAX_QUEUED_MESSAGES: usize = 32;
+/// A connection is opened again if a message has not arrived within this time.
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after a failure, so that the name of an absent peer is not looked up all the time.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// What wakes the Raft thread.
+pub(super) enum RaftEvent {
+    /// A message, the frames of its entries, and its share of the limit of waiting messages.
+    Message(Box<RaftPeerMessage>, Bytes, OwnedSemaphorePermit),
+    /// A connection to or from this peer has failed.
+    PeerLost(u64),
+    /// A change may have been staged.
+    Wake,
+    Stop,
+}
+
+pub(super) fn encode(message: &RaftPeerMessage, log: &impl RaftEntryLog) -> io::Result<Bytes> {
+    let mut body = vec![0; 4];
+    message.encode(&mut body);
+    let length = u32::try_from(body.len() - 4).map_err(io::Error::other)?;
+    body[..4].copy_from_slice(&length.to_be_bytes());
+    for entry in &message.entries {
+        log.read(entry, &mut body)?;
+    }
+    Ok(body.into())
+}
+
+pub(super) fn decode(body: &Bytes) -> Option<(RaftPeerMessage, Bytes)> {
+    let (length, rest) = body.split_first_chunk()?;
+    let length = Some(u32::from_be_bytes(*length) as usize).filter(|n| *n <= MAX_ENCODED)?;
+    let message = RaftPeerMessage::decode(rest.get(..length)?)?;
+    Some((message, body.slice(4 + length..)))
+}
+
+/// Sends the messages for one peer, in order.
+pub(super) struct RaftPeerSender {
+    pub(super) id: u64,
+    pub(super) peer: ControllerPeer,
+    pub(super) identity: String,
+    pub(super) client: RemotingClient,
+    pub(super) events: Sender<RaftEvent>,
+}
+
+impl RaftPeerSender {
+    pub(super) async fn run(self, mut bodies: mpsc::Receiver<Bytes>) {
+        let ControllerPeer { name, address } = &self.peer;
+        let mut outage = LogThrottle::default();
+        while let Some(body) = bodies.recv().await {
+            let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)
+                .with_ext(IDENTITY_FIELD, &self.identity)
+                .with_body(body);
+            let reason = match self.client.invoke(address, request, SEND_TIMEOUT).await {
+                Ok(response) if response.is_success() => {
+                    if outage.record_success(Instant::now()).is_some() {
+                        tracing::info!("controller: {name} is reachable again");
+                    }
+                    continue;
+                }
+                Ok(response) => response.remark.unwrap_or_default(),
+                Err(error) => {
+                    self.client.disconnect(address);
+                    error.to_string()
+                }
+            };
+            if outage.record_failure(Instant::now(), &reason) {
+                tracing::warn!("controller: cannot send to {name}: {reason}");
+            }
+            let _ = self.events.send(RaftEvent::PeerLost(self.id));
+            // What has waited during the failure is outdated.
+            while bodies.try_recv().is_ok() {}
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
