@@ -99,6 +99,9 @@ pub enum BrokerStartError {
     /// The dledger member cannot start.
     #[error("the member of the dledger group cannot start")]
     Group(#[source] io::Error),
+    /// A file of controller mode cannot be read or written.
+    #[error(transparent)]
+    MemberFiles(io::Error),
     /// The settings of TLS, or a certificate, cannot be used.
     #[error(transparent)]
     Tls(#[from] remoting::tls::TlsSetupError),
@@ -222,7 +225,11 @@ impl Broker {
             listen_address,
             replication.port(),
         );
-        let (state, registration) = match built {
+        let built = built.and_then(|(state, registration)| {
+            let failover = ha::Failover::prepare(&state).map_err(BrokerStartError::MemberFiles)?;
+            Ok((state, registration, failover))
+        });
+        let (state, registration, failover) = match built {
             Ok(built) => built,
             Err(error) => {
                 // Closes the store in an orderly way, so that the broker that had this directory
@@ -237,7 +244,7 @@ impl Broker {
                 state: Arc::clone(&state),
                 group: OnceLock::new(),
             }),
-            ha: Arc::default(),
+            ha: Arc::new(HaService::new(failover)),
             status,
             stop: CancellationToken::new(),
             acting_master: Arc::new(ActingMaster::new(&state, duties.clone())),
@@ -496,6 +503,7 @@ impl Broker {
             });
             let _ = handed.await;
         }
+        self.ha.retire().await;
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;

@@ -21,6 +21,7 @@ mod acting_master;
 pub mod dledger;
 mod gateway;
 pub mod ha;
+mod log_health;
 mod master_services;
 pub mod registration;
 #[cfg(test)]

@@ -29,7 +29,7 @@ const UNFLUSHED_WHEN_HELD: u64 = 128 << 20;
 const NOT_REPLICATED: &str =
     "the message is stored, but too few slaves have acknowledged it within slaveTimeout";
 
-/// Remark if the dledger group lost its leader while the send was waiting.
+/// Remark if the group lost its master while the send was waiting.
 const COMMIT_UNKNOWN_REMARK: &str =
     "the group is changing its leader: it is not known whether the message is stored";
 
@@ -45,25 +45,28 @@ pub enum SendAckLevel {
     Replicated,
     /// On disk, and enough slaves have the message.
     FlushedReplicated,
+    /// In the page cache of an elected asynchronous master that has a lease, or else replicated. It
+    /// may not be visible yet.
+    Written,
 }
 
 impl SendAckLevel {
     /// Levels that do not depend on slaves.
     const LOCAL: [Self; 2] = [Self::Confirmed, Self::Flushed];
     /// Levels that depend on slaves.
-    const REPLICATED: [Self; 2] = [Self::Replicated, Self::FlushedReplicated];
+    const REPLICATED: [Self; 3] = [Self::Replicated, Self::FlushedReplicated, Self::Written];
 
     /// The position up to which this level is reached. `replicated` is the position up to which
     /// enough slaves have the log.
     pub fn reached(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
-        let confirmed = marks
-            .confirm
-            .min(marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD));
+        let unheld = marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD);
+        let confirmed = marks.confirm.min(unheld);
         match self {
             Self::Confirmed => confirmed,
             Self::Flushed => marks.confirm.min(marks.flushed),
             Self::Replicated => confirmed.min(replicated),
             Self::FlushedReplicated => marks.confirm.min(marks.flushed).min(replicated),
+            Self::Written => marks.written.min(unheld).min(replicated),
         }
     }
 }
@@ -320,6 +323,7 @@ pub struct PendingSendAckTable {
     flushed: WatermarkWaiters<QueuedSendAck>,
     replicated: WatermarkWaiters<QueuedSendAck>,
     flushed_replicated: WatermarkWaiters<QueuedSendAck>,
+    written: WatermarkWaiters<QueuedSendAck>,
     /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
     replicates: AtomicBool,
     bytes: AtomicI64,
@@ -336,6 +340,7 @@ impl PendingSendAckTable {
             flushed: WatermarkWaiters::default(),
             replicated: WatermarkWaiters::default(),
             flushed_replicated: WatermarkWaiters::default(),
+            written: WatermarkWaiters::default(),
             replicates: AtomicBool::new(false),
             bytes: AtomicI64::new(0),
             era: AtomicU64::new(0),
@@ -520,6 +525,7 @@ impl PendingSendAckTable {
         for (level, reached) in [
             (SendAckLevel::Confirmed, confirm),
             (SendAckLevel::Replicated, confirm.min(replicated)),
+            (SendAckLevel::Written, confirm.min(replicated)),
         ] {
             let done = self.take(level, |w| {
                 w.answer.started <= before && w.answer.end <= reached
@@ -582,6 +588,7 @@ impl PendingSendAckTable {
             SendAckLevel::Flushed => &self.flushed,
             SendAckLevel::Replicated => &self.replicated,
             SendAckLevel::FlushedReplicated => &self.flushed_replicated,
+            SendAckLevel::Written => &self.written,
         }
     }
 }

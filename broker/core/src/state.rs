@@ -1,8 +1,8 @@
 //! The state that the parts of a broker share. It starts nothing and calls no running part. Running
 //! parts have a reference to it and write values into it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
@@ -35,6 +35,7 @@ use crate::node::store_config::store_config;
 use crate::node::{BrokerLifecyclePhase, BrokerNode};
 use crate::pop::PopLeaseTable;
 use crate::replication::acting_state::ActingMasterState;
+use crate::replication::election::{ElectionState, is_synchronous, required_replicas};
 use crate::replication::ha_client::HaClientState;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
@@ -96,6 +97,8 @@ pub struct BrokerState {
     pub timers: Arc<TimerMessageService>,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
+    /// In controller mode: this broker as a member of its group.
+    pub election: OnceLock<Arc<ElectionState>>,
     /// On a slave: the connection to its master.
     pub link: HaClientState,
     /// On a slave: the state of its copies of the master's metadata.
@@ -263,6 +266,7 @@ impl BrokerState {
         Self {
             routes: TopicRouteCache::new(name_servers.clone(), &node.settings.raw.namesrv_addr),
             name_servers,
+            replicas: SlaveReplicaSet::new(Arc::clone(&node.clock)),
             node,
             store,
             metadata,
@@ -276,7 +280,7 @@ impl BrokerState {
             half_messages: HalfMessageTable::default(),
             leases: PopLeaseTable::default(),
             timers,
-            replicas: SlaveReplicaSet::default(),
+            election: OnceLock::new(),
             link: HaClientState::default(),
             copies: MetadataSyncState::default(),
             acting: ActingMasterState::default(),
@@ -389,7 +393,9 @@ impl BrokerState {
         } else {
             SendAckLevel::Confirmed
         };
-        if config.broker_role != BrokerRole::SyncMaster || no_wait {
+        // In controller mode, `Confirmed` means that every member that could be elected has it.
+        if config.broker_role != BrokerRole::SyncMaster || no_wait || config.enable_controller_mode
+        {
             return (local, response_code::SUCCESS);
         }
         // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
@@ -403,6 +409,25 @@ impl BrokerState {
             SendAckLevel::Replicated
         };
         (level, response_code::SUCCESS)
+    }
+
+    /// [`Self::ack_level`] for a producer's message. `is_referenced`: its producer may name it in
+    /// the next request, so it must be visible by then.
+    #[inline]
+    pub fn send_ack_level(
+        &self,
+        config: &BrokerConfig,
+        no_wait: bool,
+        is_referenced: bool,
+        end: u64,
+    ) -> (SendAckLevel, i32) {
+        let (level, code) = self.ack_level(config, no_wait, end);
+        match level {
+            _ if !config.enable_controller_mode => (level, code),
+            SendAckLevel::Flushed => (SendAckLevel::FlushedReplicated, code),
+            _ if is_referenced || is_synchronous(config) => (SendAckLevel::Replicated, code),
+            _ => (SendAckLevel::Written, code),
+        }
     }
 
     /// Blocks until the log up to `end` is as safe as an acknowledged send. Returns the response
@@ -453,10 +478,23 @@ impl BrokerState {
                 format!("the broker[{host}] sending message is forbidden"),
             ));
         }
-        if self.node.is_master() {
-            return Ok(());
+        if !self.node.is_master() {
+            return Err(self.not_master());
         }
-        Err(self.not_master())
+        if !self.replicas.has_enough() {
+            return Err(self.too_few_in_sync());
+        }
+        Ok(())
+    }
+
+    /// Clients try another group after this code, but not after SLAVE_NOT_AVAILABLE.
+    #[cold]
+    fn too_few_in_sync(&self) -> (i32, String) {
+        let required = required_replicas(&self.node.config());
+        let remark = format!(
+            "service not available now: this group takes messages only while {required} of its brokers are in sync"
+        );
+        (response_code::SERVICE_NOT_AVAILABLE, remark)
     }
 
     /// How many messages of each topic wait for a time of their own, as in the response to 61 and
@@ -499,7 +537,7 @@ impl BrokerState {
         )
     }
 
-    /// Called when a dledger group's log may lose messages that are not committed. Answers all
+    /// Called when an elected master's log may lose messages that are not committed. Answers all
     /// waiting sends with "outcome unknown".
     pub fn mark_pending_unknown(&self) {
         self.acks.begin_epoch();

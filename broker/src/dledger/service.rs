@@ -30,13 +30,14 @@ use parking_lot::{Condvar, Mutex};
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use store::MessageStore;
 
-use super::health::{CommitLogCapacityMonitor, CommitLogHealthSample, RaftDriverWatchdog};
+use super::health::RaftDriverWatchdog;
 use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
 use super::metadata::{self, CommittedMetadataEntry, ReplicatedMetadata};
 use super::peers::RaftPeerIdentities;
 use super::transport::{
     InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportHandler,
 };
+use crate::log_health::{CommitLogCapacityMonitor, CommitLogHealthSample};
 
 /// Limit of bytes that are appended and not committed; further sends are answered SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;

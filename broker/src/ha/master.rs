@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
+use controller::HEARTBEAT_INTERVAL;
+use controller::in_sync::{InSyncTracker, SlaveConnectionId};
 use memory::ConnectionTaskSet;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
@@ -21,10 +23,15 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::protocol::{HEADER_BYTES, HaStreamStart, SlaveOffsetReportReader, encode_header};
+use super::failover::Failover;
+use super::protocol::{
+    HEADER_BYTES, HaStreamStart, MemberHandshake, SlaveOffsetReportReader, encode_confirm,
+    encode_header, encode_ping,
+};
 use super::replicas::{InSyncPolicy, SlaveReplica};
 use super::{HaContext, TICK};
 
+const EPOCH_ENDED: &str = "the epoch has ended";
 /// Limit of connections; a further one replaces the oldest that is not a slave yet, or is closed.
 const MAX_SLAVES: usize = 64;
 /// Limit of bytes that are written to the socket at once, read from memory and from disk.
@@ -127,7 +134,7 @@ pub(super) async fn tick_loop(node: &HaContext) {
 fn release_acks(node: &HaContext) {
     let HaContext { broker, ha, .. } = node;
     let rule = InSyncPolicy::new(&broker.node.config());
-    if broker.replicas.evaluate(broker.store.written(), &rule) {
+    if node.failover().is_none() && broker.replicas.evaluate(broker.store.written(), &rule) {
         broker.acks.release_replicated(
             &broker.store.watermarks(),
             broker.replicas.replicated_position(),
@@ -150,8 +157,16 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
         node.broker.replicas.remove(&replica);
         release_acks(node);
     }
+    if let (Some(failover), Some((epoch, connection))) = (node.failover(), slave.member) {
+        failover.with_slaves(epoch, |slaves| slaves.disconnect(connection));
+        failover.refresh();
+    }
     match end {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
+        // An election ends all connections, and the in-sync set shows what matters.
+        Err(reason) if slave.member.is_some() || reason == EPOCH_ENDED => {
+            tracing::info!(%peer, reason, "replication to the slave ended");
+        }
         Err(reason) => tracing::warn!(%peer, reason, "replication to the slave ended"),
     }
 }
@@ -188,6 +203,10 @@ struct HaConnection<'a> {
     /// Set after the slave's first report.
     replica: Option<Arc<SlaveReplica>>,
     reports: SlaveOffsetReportReader,
+    /// In controller mode: the reports of the handshake so far, and its result with the epoch.
+    handshake: Vec<i64>,
+    member: Option<(u64, SlaveConnectionId)>,
+    pinged_at: Option<Instant>,
     /// Position of the next chunk.
     next: u64,
     out: Vec<u8>,
@@ -209,6 +228,9 @@ impl<'a> HaConnection<'a> {
             peer,
             replica: None,
             reports: SlaveOffsetReportReader::default(),
+            handshake: Vec::new(),
+            member: None,
+            pinged_at: None,
             next: 0,
             out: Vec::new(),
             sent: 0,
@@ -228,6 +250,8 @@ impl<'a> HaConnection<'a> {
         loop {
             if self.sent == self.out.len() && self.may_send() {
                 self.fill().await?;
+                // A former master may have cut its log while it was read.
+                self.check_epoch()?;
                 if let Some(until) = self.paused {
                     pause.as_mut().reset(until);
                 }
@@ -239,7 +263,10 @@ impl<'a> HaConnection<'a> {
             tokio::select! {
                 done = step(stream, &mut input, &self.out[self.sent..]) => match done {
                     Ok(HaStepOutcome::Heard(0)) => return Ok(()),
-                    Ok(HaStepOutcome::Heard(n)) => self.handle_reports(&input[..n])?,
+                    Ok(HaStepOutcome::Heard(n)) => match self.node.failover() {
+                        Some(failover) => self.handle_member_reports(failover, &input[..n])?,
+                        None => self.handle_reports(&input[..n])?,
+                    },
                     Ok(HaStepOutcome::Sent(n)) => {
                         self.sent += n;
                         self.wrote_at = Instant::now();
@@ -280,11 +307,7 @@ impl<'a> HaConnection<'a> {
                 self.next = self.begin(HaStreamStart::from_report(first), written)?;
                 // A stock slave with an empty log has nothing, wherever its stream begins.
                 let has = u64::try_from(first).unwrap_or(!first as u64);
-                let replica = Arc::new(SlaveReplica::new(self.peer, has, now_ms));
-                replica.sent.store(self.next, Ordering::Relaxed);
-                self.node.broker.replicas.add(Arc::clone(&replica));
-                tracing::info!(peer = %self.peer, from = self.next, end = written, "a slave follows");
-                self.replica.insert(replica)
+                self.add_replica(has)
             }
         };
         if begun || last != first {
@@ -300,6 +323,88 @@ impl<'a> HaConnection<'a> {
         Ok(())
     }
 
+    fn add_replica(&mut self, position: u64) -> &Arc<SlaveReplica> {
+        let broker = &self.node.broker;
+        let now_ms = broker.node.clock.now_ms();
+        let replica = Arc::new(SlaveReplica::new(self.peer, position, now_ms));
+        replica.sent.store(self.next, Ordering::Relaxed);
+        broker.replicas.add(Arc::clone(&replica));
+        let end = broker.store.written();
+        tracing::info!(peer = %self.peer, from = self.next, end, "a slave follows");
+        self.replica.insert(replica)
+    }
+
+    /// [`Self::handle_reports`] in controller mode.
+    fn handle_member_reports(&mut self, failover: &Failover, bytes: &[u8]) -> Result<(), String> {
+        let (mut position, mut echo) = (None, None);
+        self.reports
+            .feed(bytes, |report| match u64::try_from(report) {
+                _ if self.handshake.len() < MemberHandshake::REPORTS => self.handshake.push(report),
+                Ok(reported) => position = Some(reported),
+                Err(_) => echo = Some(Duration::from_millis(!report as u64)),
+            });
+        self.heard_at = Instant::now();
+        if self.member.is_none() && self.handshake.len() == MemberHandshake::REPORTS {
+            self.accept_member(failover)?;
+        }
+        let (Some((epoch, connection)), Some(replica)) = (self.member, &self.replica) else {
+            return Ok(());
+        };
+        let broker = &self.node.broker;
+        let (written, now) = (broker.store.written(), failover.now());
+        let position = position.unwrap_or_else(|| replica.acked.load(Ordering::Relaxed));
+        if position > self.next || echo.is_some_and(|sent_at| sent_at > now) {
+            return Err("the slave reports what it has not been sent".to_owned());
+        }
+        replica.acked.store(position, Ordering::Release);
+        let now_ms = broker.node.clock.now_ms();
+        replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
+        let report = |slaves: &mut InSyncTracker| {
+            if let Some(sent_at) = echo {
+                slaves.confirm_heartbeat(connection, sent_at);
+            }
+            slaves.report(connection, position, written, now)
+        };
+        let (is_current, _) = failover.with_slaves(epoch, report).ok_or(EPOCH_ENDED)?;
+        self.node.ha.acked.notify_waiters();
+        let replaced = || "the slave has opened another connection".to_owned();
+        is_current.then_some(()).ok_or_else(replaced)
+    }
+
+    fn accept_member(&mut self, failover: &Failover) -> Result<(), String> {
+        let MemberHandshake {
+            epoch,
+            member,
+            position,
+        } = MemberHandshake::from_reports(&self.handshake)
+            .ok_or("this master is elected, so its slaves need enableControllerMode=true")?;
+        let written = self.node.broker.store.written();
+        let is_slave = (failover.member().state())
+            .is_some_and(|state| state.members.contains_key(&member) && state.master != member);
+        if !is_slave {
+            // A new member may be known to the controller a heartbeat earlier than here.
+            return Err(EPOCH_ENDED.to_owned());
+        }
+        self.next = self.check_position(position, written)?;
+        let now = failover.now();
+        let connect = |slaves: &mut InSyncTracker| slaves.connect(member, position, written, now);
+        let (connection, _) = failover.with_slaves(epoch, connect).ok_or(EPOCH_ENDED)?;
+        self.member = Some((epoch, connection));
+        self.add_replica(position);
+        failover.refresh();
+        self.heartbeat_if_due();
+        Ok(())
+    }
+
+    fn check_epoch(&self) -> Result<(), String> {
+        match (self.node.failover(), self.member) {
+            (Some(failover), Some((epoch, _))) if failover.member().tracker(epoch).is_none() => {
+                Err(EPOCH_ENDED.to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The position at which the stream for this slave begins.
     fn begin(&self, start: HaStreamStart, written: u64) -> Result<u64, String> {
         let store = &self.node.broker.store;
@@ -309,24 +414,29 @@ impl<'a> HaConnection<'a> {
                 role != ReplicaRole::Undecided || self.node.broker.node.accepts_slaves()
             }
             HaStreamStart::LastFile | HaStreamStart::At(_) => role == ReplicaRole::Master,
+            HaStreamStart::Member(_) => false,
         };
         if !serves {
             return Err(format!(
                 "a slave asked for the log, but this broker's role is {role:?}"
             ));
         }
-        let oldest = store.min_phy_offset();
         match start {
-            HaStreamStart::LastFile => Ok((written - written % store.segment_size()).max(oldest)),
-            HaStreamStart::At(position) | HaStreamStart::Exactly(position)
-                if (oldest..=written).contains(&position) =>
-            {
-                Ok(position)
+            HaStreamStart::At(position) | HaStreamStart::Exactly(position) => {
+                self.check_position(position, written)
             }
-            HaStreamStart::At(position) | HaStreamStart::Exactly(position) => Err(format!(
-                "the slave asks for position {position}, but this log has {oldest} to {written}"
-            )),
+            _ => Ok((written - written % store.segment_size()).max(store.min_phy_offset())),
         }
+    }
+
+    fn check_position(&self, position: u64, written: u64) -> Result<u64, String> {
+        let oldest = self.node.broker.store.min_phy_offset();
+        if (oldest..=written).contains(&position) {
+            return Ok(position);
+        }
+        Err(format!(
+            "the slave asks for position {position}, but this log has {oldest} to {written}"
+        ))
     }
 
     /// Fills the output with chunks, from memory or else from disk.
@@ -376,6 +486,18 @@ impl<'a> HaConnection<'a> {
 
     /// Sends a heartbeat if one is due. This comes before data, as in upstream.
     fn heartbeat_if_due(&mut self) {
+        if let (Some(failover), Some((epoch, _))) = (self.node.failover(), self.member) {
+            if let Some(confirm) = failover.confirm_mark(epoch) {
+                self.out.extend_from_slice(&encode_confirm(confirm));
+            }
+            // Half of the interval, so that a tick that comes a little early sends one, too.
+            if (self.pinged_at).is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL / 2) {
+                self.pinged_at = Some(Instant::now());
+                let time_ms = failover.now().as_millis() as u64;
+                self.out.extend_from_slice(&encode_ping(time_ms));
+            }
+            return;
+        }
         let after = milliseconds(self.node.broker.node.config().ha_send_heartbeat_interval);
         if self.wrote_at.elapsed() >= after {
             self.out.extend_from_slice(&encode_header(self.next, 0));
@@ -383,6 +505,7 @@ impl<'a> HaConnection<'a> {
     }
 
     fn tick(&mut self) -> Result<(), String> {
+        self.check_epoch()?;
         let limit = milliseconds(self.node.broker.node.config().ha_housekeeping_interval);
         if self.heard_at.elapsed() > limit {
             return Err(format!("nothing heard for {limit:?}"));

@@ -12,6 +12,9 @@ use super::InSyncPolicy;
 
 /// Writes the replication metrics of a master or a slave.
 pub(crate) fn write_metrics(page: &mut MetricsPage, broker: &BrokerState) {
+    if let Some(status) = super::member_status(broker) {
+        super::member_status::write_metrics(page, &status);
+    }
     match broker.node.role.current().role {
         ReplicaRole::Slave => write_link(page, broker),
         _ => write_replicas(page, broker),
@@ -31,7 +34,7 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     page.gauge(
         "rocketmq_ha_replicated_position",
         "position up to which enough slaves have the log",
-        broker.replicas.replicated_position(),
+        broker.replicas.replicated_position().min(written),
     );
     let lag = |acked: u64| written.saturating_sub(acked);
     let of_each = |figure: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {

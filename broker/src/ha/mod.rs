@@ -5,10 +5,11 @@
 //!   slave has and decides what counts as replicated.
 //! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] is the state that
 //!   other parts may read.
-//! * `peer`, `history`: requests between our own brokers before a stream begins, and the search for
+//! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search for
 //!   the position at which two logs differ.
 //! * `metrics`: both sides in `/metrics`.
-//! * `settle`: a master that starts first gets back from its slaves what it may have lost.
+//! * `catch_up`: a master that starts first gets back from its slaves what it may have lost.
+//! * `failover`, `elected`, `member_status`: controller mode, in which the roles change.
 //!
 //! All of it runs on one thread with its own runtime, so that slow disks and busy connections never
 //! delay it. The thread is woken when the log grows, but only if it waits for that, and not for
@@ -16,7 +17,10 @@
 
 mod catch_up;
 mod divergence;
+mod elected;
+mod failover;
 mod master;
+mod member_status;
 pub mod metadata_sync;
 mod metrics;
 pub(crate) mod peer;
@@ -46,6 +50,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::failover::Failover;
+pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
 pub use self::protocol::MAX_CHUNK;
 
@@ -62,6 +68,8 @@ pub struct HaService {
     budget: Mutex<master::HaDiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
     growth: AtomicU64,
+    /// Set in controller mode.
+    failover: Option<Failover>,
     stop: CancellationToken,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
@@ -105,6 +113,20 @@ impl CommitLogGrowthNotifier {
 }
 
 impl HaService {
+    pub(crate) fn new(failover: Option<Failover>) -> Self {
+        Self {
+            failover,
+            ..Self::default()
+        }
+    }
+
+    /// Lets an elected master that stops hand over to another member.
+    pub(crate) async fn retire(&self) {
+        if let Some(failover) = &self.failover {
+            failover.retire().await;
+        }
+    }
+
     /// Called when a watermark of the store has moved.
     pub(crate) fn log_moved(&self) {
         self.wake.raise();
@@ -144,6 +166,9 @@ impl HaService {
 
 /// Why this broker is not ready, as far as replication is concerned.
 pub fn ready(broker: &BrokerState) -> Result<(), String> {
+    if let Some(status) = member_status(broker) {
+        return member_status::ready(status);
+    }
     if broker.node.role.current().role == ReplicaRole::Slave {
         let limit = broker.node.config().ha_ready_max_lag_bytes;
         let limit = u64::try_from(limit).unwrap_or(0);
@@ -258,6 +283,12 @@ struct HaContext {
     resolver: HostResolver,
 }
 
+impl HaContext {
+    fn failover(&self) -> Option<&Failover> {
+        self.ha.failover.as_ref()
+    }
+}
+
 /// Starts the replication thread; [`HaService::stop`] ends it.
 pub(crate) fn start(
     broker: &Arc<BrokerState>,
@@ -283,12 +314,17 @@ pub(crate) fn start(
     };
     let run = async move {
         let stop = node.ha.stop.clone();
+        let roles = async {
+            match node.failover() {
+                Some(failover) => tokio::join!(failover.run(), elected::run(&node, failover)),
+                None => tokio::join!(catch_up::run(&node), slave::run(&node)),
+            }
+        };
         let parts = async {
             tokio::join!(
                 master::accept(&node, listener),
                 master::tick_loop(&node),
-                catch_up::run(&node),
-                slave::run(&node),
+                roles
             );
         };
         tokio::select! {

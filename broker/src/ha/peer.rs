@@ -3,14 +3,16 @@
 //!
 //! A stock broker answers REQUEST_CODE_NOT_SUPPORTED, and this is how we recognise it.
 
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
+use controller::epochs::EpochList;
 use protocol::{RemotingCommand, request_code, response_code};
-use remoting::RemotingClient;
+use remoting::{InvokeError, RemotingClient};
 use serde::{Deserialize, Serialize};
 use store::MessageStore;
 
@@ -57,6 +59,8 @@ pub(super) struct HaPeerInfo {
     pub(super) min: u64,
     pub(super) written: u64,
     pub(super) confirmed: u64,
+    /// The epochs of its log, if it is an elected master that accepts slaves.
+    pub(super) epochs: EpochList,
 }
 
 impl HaPeerInfo {
@@ -65,7 +69,10 @@ impl HaPeerInfo {
         let store = &broker.store;
         // The end is read before the beginning. Otherwise a deletion in between could make the log
         // look longer than it is.
+        let member = broker.election.get().map(|election| election.member());
         let (confirmed, written) = (store.confirm_offset(), store.written());
+        let master = member.filter(|member| member.leading_epoch().is_some());
+        let epochs = master.map(|master| master.epochs().clone());
         Self {
             features: if broker.state_log.is_attached() {
                 FEATURE_EXACT_START | FEATURE_STATE_LOG
@@ -76,6 +83,7 @@ impl HaPeerInfo {
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
             role: match role.role {
+                _ if epochs.is_some() => "MASTER",
                 ReplicaRole::Master if broker.state_log.has_lease_expired() => "UNDECIDED",
                 ReplicaRole::Master => "MASTER",
                 ReplicaRole::Slave => "SLAVE",
@@ -89,6 +97,7 @@ impl HaPeerInfo {
             min: store.min_phy_offset(),
             written,
             confirmed,
+            epochs: epochs.unwrap_or_default(),
         }
     }
 
@@ -149,7 +158,7 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
     let own = &broker.node.settings.raw;
     let same_group =
         master.broker_name == own.broker_name && master.cluster_name == own.broker_cluster_name;
-    if same_group && !broker.link.status().connected {
+    if same_group && broker.election.get().is_none() && !broker.link.status().connected {
         broker.node.role.update(|now| {
             if now.role == ReplicaRole::Slave {
                 now.master = MasterAddress {
@@ -306,6 +315,34 @@ pub(super) async fn fetch_master_info(
         .with_ext(CALLER, own.node.address())
         .with_ext(CALLER_FOR_BROKERS, own.node.address_for_brokers());
     ask(client, address, request).await
+}
+
+/// Asks the elected master of this epoch. The error of a connection keeps its kind.
+pub(super) async fn fetch_elected_master_info(
+    client: &RemotingClient,
+    address: &str,
+    epoch: u64,
+) -> io::Result<HaPeerInfo> {
+    let request = RemotingCommand::request(HA_PEER_INFO);
+    let response = client.invoke(address, request, TIMEOUT).await;
+    let response = response.map_err(|error| match &error {
+        InvokeError::Connect(_, cause) => io::Error::new(cause.kind(), error.to_string()),
+        _ => {
+            // Its name may have another address now.
+            client.disconnect(address);
+            io::Error::other(error.to_string())
+        }
+    })?;
+    if !response.is_success() {
+        let remark = response.remark.unwrap_or_default();
+        return Err(io::Error::other(format!("{address} refuses: {remark}")));
+    }
+    let info: HaPeerInfo = serde_json::from_slice(&response.body)?;
+    if info.epochs.highest() != epoch {
+        let reason = format!("{address} does not serve as master of epoch {epoch}");
+        return Err(io::Error::other(reason));
+    }
+    Ok(info)
 }
 
 async fn ask(

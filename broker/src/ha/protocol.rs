@@ -6,6 +6,10 @@
 //!
 //! Our own slaves may send the complement of a position as their first report, which no stock slave
 //! does. It means "begin exactly there". A plain 0 means "begin at the start of your last file".
+//!
+//! In controller mode the slave begins with a [`MemberHandshake`]. The master then also sends
+//! headers without data whose size is negative: its confirm mark, and heartbeats with its time. The
+//! slave confirms a heartbeat with the complement of this time.
 
 /// Bytes of a report.
 pub const REPORT_BYTES: usize = 8;
@@ -13,6 +17,40 @@ pub const REPORT_BYTES: usize = 8;
 pub const HEADER_BYTES: usize = 12;
 /// Limit of the bytes in one chunk, sent or received.
 pub const MAX_CHUNK: u32 = config::broker::MAX_HA_CHUNK;
+
+/// The first report of a member in controller mode. As a complement it is no possible position.
+const MEMBER_MAGIC: i64 = i64::MIN;
+/// Sizes that mark the headers of controller mode.
+const CONFIRM_SIZE: i32 = i32::MIN;
+const PING_SIZE: i32 = i32::MIN + 1;
+
+/// Who follows whom in controller mode, and from where.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberHandshake {
+    /// The epoch with whose master the slave has compared its log.
+    pub epoch: u64,
+    /// The id of the slave.
+    pub member: u64,
+    /// The end of its log.
+    pub position: u64,
+}
+
+impl MemberHandshake {
+    /// Number of reports that it takes.
+    pub const REPORTS: usize = 4;
+
+    /// Decodes the first reports of a connection; `None` if they are not a member's.
+    pub fn from_reports(reports: &[i64]) -> Option<Self> {
+        let &[MEMBER_MAGIC, epoch, member, position] = reports else {
+            return None;
+        };
+        Some(Self {
+            epoch: epoch.try_into().ok()?,
+            member: member.try_into().ok()?,
+            position: position.try_into().ok()?,
+        })
+    }
+}
 
 /// Where a slave wants the stream to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +61,8 @@ pub enum HaStreamStart {
     At(u64),
     /// The same from one of our own slaves, which has compared its log with the master's before.
     Exactly(u64),
+    /// The same in controller mode.
+    Member(MemberHandshake),
 }
 
 impl HaStreamStart {
@@ -36,12 +76,14 @@ impl HaStreamStart {
     }
 
     /// Encodes the first report of a connection.
-    pub fn report(self) -> [u8; REPORT_BYTES] {
-        match self {
-            Self::LastFile => [0; REPORT_BYTES],
-            Self::At(position) => position.to_be_bytes(),
-            Self::Exactly(position) => (!position).to_be_bytes(),
-        }
+    pub fn report(self) -> Vec<u8> {
+        let reports: &[u64] = match self {
+            Self::LastFile => &[0],
+            Self::At(position) => &[position],
+            Self::Exactly(position) => &[!position],
+            Self::Member(own) => &[MEMBER_MAGIC as u64, own.epoch, own.member, own.position],
+        };
+        reports.iter().flat_map(|r| r.to_be_bytes()).collect()
     }
 }
 
@@ -76,6 +118,16 @@ pub fn encode_header(position: u64, size: u32) -> [u8; HEADER_BYTES] {
     header
 }
 
+/// Encodes [`HaStreamEvent::Confirm`].
+pub fn encode_confirm(position: u64) -> [u8; HEADER_BYTES] {
+    encode_header(position, CONFIRM_SIZE as u32)
+}
+
+/// Encodes [`HaStreamEvent::Ping`].
+pub fn encode_ping(time_ms: u64) -> [u8; HEADER_BYTES] {
+    encode_header(time_ms, PING_SIZE as u32)
+}
+
 /// The bytes do not follow the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a chunk of {size} bytes at {position} is invalid: this is not a replication stream")]
@@ -89,6 +141,10 @@ pub struct MalformedHaChunk {
 pub enum HaStreamEvent<'a> {
     /// No data; the master will continue at this position.
     Heartbeat(u64),
+    /// In controller mode: all in-sync members have the log up to this position.
+    Confirm(u64),
+    /// In controller mode: a heartbeat with the time on the master's monotonic clock, in ms.
+    Ping(u64),
     /// A chunk of this size follows.
     Begin {
         /// Position of its first byte.
@@ -151,6 +207,8 @@ impl HaChunkReader {
         let position = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
         let size = i32::from_be_bytes([i, j, k, l]);
         match (u64::try_from(position), u32::try_from(size)) {
+            (Ok(position), _) if size == CONFIRM_SIZE => Ok(Some(HaStreamEvent::Confirm(position))),
+            (Ok(time_ms), _) if size == PING_SIZE => Ok(Some(HaStreamEvent::Ping(time_ms))),
             (Ok(position), Ok(0)) => Ok(Some(HaStreamEvent::Heartbeat(position))),
             (Ok(position), Ok(size)) if size <= MAX_CHUNK => {
                 self.position = position;
@@ -176,6 +234,9 @@ mod tests {
                 match piece {
                     HaStreamEvent::Heartbeat(position) | HaStreamEvent::Begin { position, .. } => {
                         chunks.push((position, Vec::new()))
+                    }
+                    other @ (HaStreamEvent::Confirm(_) | HaStreamEvent::Ping(_)) => {
+                        panic!("{other:?}")
                     }
                     HaStreamEvent::Data {
                         position, bytes, ..
@@ -247,10 +308,8 @@ mod tests {
             HaStreamStart::Exactly(0),
             HaStreamStart::Exactly(1 << 40),
         ] {
-            assert_eq!(
-                HaStreamStart::from_report(i64::from_be_bytes(start.report())),
-                start
-            );
+            let report = i64::from_be_bytes(start.report().try_into().unwrap());
+            assert_eq!(HaStreamStart::from_report(report), start);
         }
     }
 }

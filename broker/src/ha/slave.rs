@@ -199,24 +199,25 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
         (false, end) => HaStreamStart::At(end),
     };
     let mut stream = connect(node, &address, native).await?;
-    node.broker.link.update(|link| {
-        link.master = Some(address.clone());
-        link.native = native;
-        link.connects += 1;
-        link.connected = true;
-        link.problem = None;
-    });
-    tracing::info!(
-        master = address,
-        native,
-        from = store.appended(),
-        "following the master"
-    );
+    record_connection(node, &address, native);
     let watch = watch_end(node, main.as_deref(), native);
     tokio::select! {
         ended = copy(node, &mut stream, start, None) => ended,
         () = watch => Ok(()),
     }
+}
+
+/// Notes that the stream from this address begins.
+pub(super) fn record_connection(node: &HaContext, address: &str, native: bool) {
+    node.broker.link.update(|link| {
+        link.master = Some(address.to_owned());
+        link.native = native;
+        link.connects += 1;
+        link.connected = true;
+        link.problem = None;
+    });
+    let from = node.broker.store.appended();
+    tracing::info!(master = address, native, from, "following the master");
 }
 
 /// Lets an empty slave of ours begin with a stock master's oldest message; a stock slave begins
@@ -255,7 +256,11 @@ fn sizes_differ(address: &str, theirs: u64, ours: u64) -> String {
     )
 }
 
-fn check_identity(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(), String> {
+pub(super) fn check_identity(
+    node: &HaContext,
+    address: &str,
+    info: &HaPeerInfo,
+) -> Result<(), String> {
     let own = &node.broker.node.settings.raw;
     if info.broker_name != own.broker_name || info.cluster_name != own.broker_cluster_name {
         return Err(format!(
@@ -300,7 +305,7 @@ pub(super) async fn connect(
 
 /// Waits until everything received is written, and also flushed if this slave acknowledges only
 /// flushed data.
-async fn wait_persisted(node: &HaContext) -> Result<(), String> {
+pub(super) async fn wait_persisted(node: &HaContext) -> Result<(), String> {
     let store = &node.broker.store;
     store.drive();
     let written = async {
@@ -371,11 +376,7 @@ pub(super) async fn align(
                 master = ?(info.min, info.written),
                 "nothing in common with the master's log: copying all of it"
             );
-            node.broker.link.update(|link| link.cut += end - min);
-            let cutting = Arc::clone(store);
-            blocking(move || cutting.truncate_to(min))
-                .await?
-                .map_err(|error| error.to_string())?;
+            cut_log(node, min).await?;
             return begin_at(store, info.min).await;
         }
     };
@@ -384,13 +385,24 @@ pub(super) async fn align(
 
 /// Cuts the log at this position, to copy the rest from the master again.
 async fn truncate_log(node: &HaContext, at: u64) -> Result<(), String> {
-    let store = Arc::clone(&node.broker.store);
-    let bytes = store.written() - at;
+    let end = node.broker.store.written();
     tracing::warn!(
         at,
-        bytes,
+        bytes = end - at,
         "copying again from where this log differs from the master's"
     );
+    if let Some(failover) = node.failover() {
+        failover.keep_truncated(at..end).await;
+    }
+    cut_log(node, at).await
+}
+
+async fn cut_log(node: &HaContext, at: u64) -> Result<(), String> {
+    if let Some(failover) = node.failover() {
+        failover.distrust().await?;
+    }
+    let store = Arc::clone(&node.broker.store);
+    let bytes = store.written() - at;
     node.broker.link.update(|link| link.cut += bytes);
     blocking(move || store.truncate_to(at))
         .await?
@@ -409,7 +421,7 @@ pub(super) async fn begin_at(store: &Arc<MessageStore>, position: u64) -> Result
 }
 
 /// Asks for the end of the master's log in regular intervals; never returns.
-async fn watch_end(node: &HaContext, main: Option<&str>, native: bool) {
+pub(super) async fn watch_end(node: &HaContext, main: Option<&str>, native: bool) {
     let Some(main) = main else {
         return std::future::pending().await;
     };
@@ -461,6 +473,10 @@ pub(super) async fn copy(
         .map_err(|e| e.to_string())?;
     let (mut heard_at, mut wrote_at) = (Instant::now(), Instant::now());
     let mut copier = HaStreamAppender::new(node);
+    let member = match (node.failover(), start) {
+        (Some(failover), HaStreamStart::Member(own)) => Some((failover, own.epoch)),
+        _ => None,
+    };
     let mut reported = has();
     let mut input = vec![0; READ_BUFFER_BYTES];
     let mut tick = interval(TICK);
@@ -472,7 +488,7 @@ pub(super) async fn copy(
         }
         let behind = reported < store.appended();
         let moved = node.ha.wake.moved_unless(|| has() > reported);
-        let mut say = None;
+        let (mut say, mut echo) = (None, None);
         tokio::select! {
             read = stream.read(&mut input) => match read {
                 Ok(0) => return Ok(()),
@@ -485,6 +501,14 @@ pub(super) async fn copy(
                     }
                     if has() > reported {
                         say = Some(has());
+                    }
+                    if let Some((failover, epoch)) = member {
+                        let may_confirm = failover.member().master_heard(epoch, failover.now());
+                        if let Some(time_ms) = copier.ping.take() {
+                            // The report shows that this slave is alive, even if it must not confirm.
+                            say = Some(has());
+                            echo = may_confirm.then_some(!time_ms);
+                        }
                     }
                 }
                 Err(error) => return Err(error.to_string()),
@@ -511,14 +535,17 @@ pub(super) async fn copy(
             }
         }
         if let Some(end) = say {
-            stream
-                .write_all(&end.to_be_bytes())
-                .await
-                .map_err(|e| e.to_string())?;
+            let reports = [end, echo.unwrap_or(0)].map(u64::to_be_bytes);
+            let reports = reports[..1 + usize::from(echo.is_some())].as_flattened();
+            stream.write_all(reports).await.map_err(|e| e.to_string())?;
             reported = end;
             wrote_at = Instant::now();
             let now_ms = broker.node.clock.now_ms();
             broker.link.update(|link| link.last_write_ms = now_ms);
+        }
+        // This fills the queues, for which the master need not wait.
+        if let (Some((failover, epoch)), Some(confirm)) = (member, copier.confirm.take()) {
+            failover.master_confirmed(epoch, confirm);
         }
     }
 }
@@ -533,6 +560,9 @@ struct HaStreamAppender<'a> {
     chunks: HaChunkReader,
     /// Data of this stream has been appended.
     begun: bool,
+    /// The last [`HaStreamEvent::Confirm`] and [`HaStreamEvent::Ping`] that are not handled yet.
+    confirm: Option<u64>,
+    ping: Option<u64>,
 }
 
 impl<'a> HaStreamAppender<'a> {
@@ -541,6 +571,8 @@ impl<'a> HaStreamAppender<'a> {
             node,
             chunks: HaChunkReader::default(),
             begun: false,
+            confirm: None,
+            ping: None,
         }
     }
 
@@ -551,6 +583,8 @@ impl<'a> HaStreamAppender<'a> {
         let mut bytes_of_log = 0;
         while let Some(piece) = self.chunks.next(&mut input).map_err(|e| e.to_string())? {
             match piece {
+                HaStreamEvent::Confirm(position) => self.confirm = Some(position),
+                HaStreamEvent::Ping(time_ms) => self.ping = Some(time_ms),
                 HaStreamEvent::Heartbeat(position) => {
                     let end = store.appended();
                     if end != 0 && position != end {

@@ -377,9 +377,7 @@ impl<'a> MessageAppender<'a> {
             )),
             None => half.then(|| TransactionOrRecallHandle::Transaction(unique_key.into())),
         };
-        let mut stored = self.stored(topic, queue_id, seen.no_wait, appended);
-        stored.ticket = ticket;
-        Ok(stored)
+        Ok(self.stored(topic, queue_id, seen.no_wait, appended, ticket))
     }
 
     /// Each light queue that a message enters needs the permission of a send to it. A retry enters
@@ -535,7 +533,7 @@ impl<'a> MessageAppender<'a> {
         let appended = self.append(&puts)?;
         drop(puts);
         self.count(&topic, &appended);
-        Ok(self.stored(topic, queue_id, no_wait, appended))
+        Ok(self.stored(topic, queue_id, no_wait, appended, None))
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {
@@ -556,15 +554,17 @@ impl<'a> MessageAppender<'a> {
         queue_id: i32,
         no_wait: bool,
         appended: AppendResult,
+        ticket: Option<TransactionOrRecallHandle>,
     ) -> AppendedMessage<'a> {
-        let (level, code) = self.broker.ack_level(self.config, no_wait, appended.end);
+        let (broker, end) = (self.broker, appended.end);
+        let (level, code) = broker.send_ack_level(self.config, no_wait, ticket.is_some(), end);
         AppendedMessage {
             topic,
             queue_id,
             appended,
             level,
             code,
-            ticket: None,
+            ticket,
             delay: Duration::ZERO,
         }
     }

@@ -410,6 +410,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::authorizing(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestDispatchEntry::inline(code::FAILOVER_STATUS, slave_sync::get_failover_status)
+        .needs(RequiredPermission::cluster(A::GET).for_users()),
+    RequestDispatchEntry::inline(code::GET_BROKER_EPOCH_CACHE, slave_sync::get_epoch_cache)
+        .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::inline(code::GET_BROKER_HA_STATUS, slave_sync::get_broker_ha_status)
         .needs(RequiredPermission::cluster(A::GET).for_users()),
     RequestDispatchEntry::blocking(
@@ -586,8 +590,7 @@ pub const NOT_SERVED: &[(i32, &str)] = &[
     (902, "ADD_BROKER: broker containers"),
     (903, "REMOVE_BROKER: broker containers"),
     (908, "RESET_MASTER_FLUSH_OFFSET: replication"),
-    (1007, "GET_BROKER_EPOCH_CACHE: controller mode"),
-    (1008, "NOTIFY_BROKER_ROLE_CHANGED: controller mode"),
+    (1008, "NOTIFY_BROKER_ROLE_CHANGED: upstream's controller"),
 ];
 
 #[cfg(test)]
@@ -662,6 +665,8 @@ mod tests {
         (code::GET_BROKER_CONFIG, ""),
         (code::GET_BROKER_HA_STATUS, ""),
         (code::DLEDGER_STATUS, ""),
+        (code::FAILOVER_STATUS, ""),
+        (code::GET_BROKER_EPOCH_CACHE, ""),
     ];
 
     /// A request with this code that names a topic and a group.
@@ -843,6 +848,7 @@ mod tests {
         (code::SET_MESSAGE_REQUEST_MODE, "C", "Update"),
         (code::GET_ALL_MESSAGE_REQUEST_MODE, "S", ""),
         (code::GET_BROKER_HA_STATUS, "C", "Get"),
+        (code::GET_BROKER_EPOCH_CACHE, "C", "Get"),
         (code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG, "C", "Update"),
         (code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG, "C", "Update"),
         (code::GET_COLD_DATA_FLOW_CTR_INFO, "C", "Get"),

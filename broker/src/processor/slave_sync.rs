@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use protocol::RemotingCommand;
+use protocol::{RemotingCommand, response_code};
 
 use super::consumer_manage::knows_offsets;
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json, ok_text};
@@ -14,6 +14,8 @@ use crate::ha::metadata_sync;
 /// Size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed
 /// it.
 const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
+
+const NO_CONTROLLER_MODE: &str = "this broker has enableControllerMode=false";
 
 /// GET_ALL_CONSUMER_OFFSET (43). Slaves of this implementation ask for parts that fit in a frame;
 /// all others get the whole table.
@@ -102,4 +104,27 @@ pub(crate) fn get_broker_ha_status(
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
     ok_json(&ha::status(broker))
+}
+
+/// FAILOVER_STATUS (20303).
+pub(crate) fn get_failover_status(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let fixed = || {
+        RequestError::new(
+            response_code::REQUEST_CODE_NOT_SUPPORTED,
+            NO_CONTROLLER_MODE,
+        )
+    };
+    ok_json(&ha::member_status(broker).ok_or_else(fixed)?)
+}
+
+/// GET_BROKER_EPOCH_CACHE (1007).
+pub(crate) fn get_epoch_cache(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let fixed = || RequestError::system_error(NO_CONTROLLER_MODE);
+    ok_json(&ha::epoch_cache(broker).ok_or_else(fixed)?)
 }

@@ -206,7 +206,9 @@ pub(crate) struct CommitLogAppendState {
     segment_end: u64,
     pending: Vec<MessageArrival>,
     last_timestamp: i64,
-    /// In a Raft log: the leader's term while `append` is allowed, otherwise `None`.
+    /// Whether `append` needs an open gate: in a group that elects its master.
+    is_gated: bool,
+    /// The master's term or epoch while the gate is open.
     gate: Option<u64>,
     /// Buffer for building a frame before it is copied into the ring.
     frame: Vec<u8>,
@@ -391,6 +393,7 @@ impl MessageStore {
                 segment_end,
                 pending: Vec::new(),
                 last_timestamp,
+                is_gated: frames.is_some(),
                 gate: None,
                 frame: Vec::new(),
             }),

@@ -270,6 +270,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         | code::CLEAN_EXPIRED_CONSUMEQUEUE
         | code::DELETE_EXPIRED_COMMITLOG
         | code::DLEDGER_STATUS
+        | code::FAILOVER_STATUS
+        | code::GET_BROKER_EPOCH_CACHE
         | code::GET_ALL_CONSUMER_OFFSET
         | code::GET_ALL_DELAY_OFFSET
         | code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG

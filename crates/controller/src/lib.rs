@@ -3,12 +3,17 @@
 //!
 //! * [`table`]: the state that the name servers replicate with Raft.
 //! * [`election`]: what their leader decides from the heartbeats of the members.
+//! * [`member`]: what a broker decides from the responses. [`in_sync`] is a master's view of its
+//!   slaves, and [`epochs`] finds where two logs part.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 use std::time::Duration;
 
 pub mod election;
+pub mod epochs;
+pub mod in_sync;
+pub mod member;
 pub mod table;
 
 /// Interval of a member's heartbeats to the controller, and of a master's to its slaves.

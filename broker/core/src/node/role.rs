@@ -1,5 +1,5 @@
 //! The current role of the broker in its group. The configuration sets it once (master or slave);
-//! in a dledger group elections change it.
+//! in a dledger group and in controller mode, elections change it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -51,14 +51,14 @@ pub struct ReplicaRoleState {
     pub sync: bool,
     /// The addresses of a slave's master.
     pub master: MasterAddress,
-    /// The term of the last election; 0 without elections.
+    /// The term or epoch of the last election; 0 without elections.
     pub term: u64,
 }
 
 impl ReplicaRoleState {
     /// The role according to the configuration.
     pub fn configured(config: &BrokerConfig) -> Self {
-        if config.enable_dleger_commit_log {
+        if config.enable_dleger_commit_log || config.enable_controller_mode {
             return Self {
                 role: ReplicaRole::Undecided,
                 broker_id: -1,

@@ -123,6 +123,16 @@ impl BrokerSettings {
             raw: config,
         })
     }
+
+    /// The addresses in `controllerAddr`.
+    pub fn controller_addresses(&self) -> Vec<String> {
+        split_addresses(&self.raw.controller_addr)
+    }
+}
+
+fn split_addresses(list: &str) -> Vec<String> {
+    let addresses = list.split(';').map(str::trim).filter(|a| !a.is_empty());
+    addresses.map(str::to_owned).collect()
 }
 
 fn refuse<T>(
@@ -141,8 +151,13 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
     for (key, on, reason) in [
         (
             "enableControllerMode",
-            config.enable_controller_mode,
-            "the controller mode is not served; brokers fail over with enableDLegerCommitLog",
+            config.enable_controller_mode && config.enable_dleger_commit_log,
+            "a dledger group (enableDLegerCommitLog=true) elects its master itself",
+        ),
+        (
+            "enableControllerMode",
+            config.enable_controller_mode && split_addresses(&config.controller_addr).is_empty(),
+            "controllerAddr must have the addresses in controllerDLegerPeers of the name servers",
         ),
         (
             "aclEnable",
@@ -166,6 +181,8 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
 
 fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     match config.broker_role {
+        // The election decides, and a slave is promoted instead of acting for its master.
+        _ if config.enable_controller_mode => config.enable_slave_acting_master = false,
         BrokerRole::Slave if config.broker_id <= 0 => {
             return refuse(
                 "brokerId",

@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use config::broker::BrokerConfig;
 use parking_lot::Mutex;
+use store::Clock;
 
 /// The conditions for an acknowledgement by a synchronous master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,30 +107,48 @@ const MAX_CALLERS: usize = 64;
 const NONE: i64 = -1;
 
 /// All connected slaves.
-#[derive(Debug)]
 pub struct SlaveReplicaSet {
+    clock: Arc<dyn Clock>,
     list: Mutex<Vec<Arc<SlaveReplica>>>,
     /// The highest position that enough slaves have ever reported.
     mark: AtomicU64,
-    /// The same with the slaves that are in sync now, or [`NONE`].
+    /// End of the lease of an asynchronous elected master, in ms on the monotonic clock; else 0.
+    lease_until_ms: AtomicU64,
+    has_enough: AtomicBool,
+    /// Like `mark`, with the slaves that are in sync now, or [`NONE`].
     current: AtomicI64,
     /// Addresses of slaves that have asked this broker whether it is their master: the address for
     /// brokers, by the address for clients.
     callers: Mutex<BTreeMap<String, String>>,
 }
 
-impl Default for SlaveReplicaSet {
-    fn default() -> Self {
+impl SlaveReplicaSet {
+    /// A set without slaves.
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
+            clock,
             list: Mutex::default(),
             mark: AtomicU64::new(0),
+            lease_until_ms: AtomicU64::new(0),
+            has_enough: AtomicBool::new(true),
             current: AtomicI64::new(NONE),
             callers: Mutex::default(),
         }
     }
-}
 
-impl SlaveReplicaSet {
+    /// Replaces [`Self::evaluate`] in controller mode, see [`controller::in_sync::ReplicationMarks`].
+    pub fn set_marks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
+        let until = lease_until.map_or(0, |until| until.as_millis() as u64);
+        self.mark.store(replicated, Ordering::Release);
+        self.lease_until_ms.store(until, Ordering::Release);
+        self.has_enough.store(has_enough, Ordering::Release);
+    }
+
+    /// False while an elected master has too few in-sync slaves to accept sends.
+    pub fn has_enough(&self) -> bool {
+        self.has_enough.load(Ordering::Acquire)
+    }
+
     /// Notes the addresses of a slave that has asked this broker. Name servers know only its
     /// address for clients.
     pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
@@ -178,8 +198,12 @@ impl SlaveReplicaSet {
     }
 
     /// Position up to which enough slaves have the log. Everything before it stays acknowledged,
-    /// whatever happens to the slaves.
+    /// whatever happens to the slaves. A master with a lease needs no slave, so it has no limit.
     pub fn replicated_position(&self) -> u64 {
+        let lease_until_ms = self.lease_until_ms.load(Ordering::Acquire);
+        if lease_until_ms > 0 && self.clock.monotonic() < Duration::from_millis(lease_until_ms) {
+            return u64::MAX;
+        }
         self.mark.load(Ordering::Acquire)
     }
 
@@ -247,7 +271,7 @@ mod tests {
 
     #[test]
     fn what_was_replicated_stays_so_and_what_is_there_now_decides_whether_to_wait() {
-        let replicas = SlaveReplicaSet::default();
+        let replicas = SlaveReplicaSet::new(Arc::new(store::SystemClock));
         let peer = "10.0.0.1:1".parse().unwrap();
         let one = Arc::new(SlaveReplica::new(peer, 500, 0));
         let rule = rule("haMaxGapNotInSync=100\n");

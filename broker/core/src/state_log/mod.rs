@@ -62,6 +62,8 @@ pub struct StateLog {
     read_position: AtomicU64,
     /// A position in the last record with a deletion or a reset, or in a later snapshot.
     barrier: AtomicU64,
+    /// One more than the position of the last deletion for which queues were removed; else 0.
+    deleted_queues_below: AtomicU64,
     is_writer: AtomicBool,
     is_attached: AtomicBool,
     /// The tables may contain changes that the log does not have.
@@ -143,6 +145,7 @@ impl StateLog {
             delivered: RwLock::default(),
             read_position: AtomicU64::new(0),
             barrier: AtomicU64::new(0),
+            deleted_queues_below: AtomicU64::new(0),
             is_writer: AtomicBool::new(false),
             is_attached: AtomicBool::new(false),
             must_reload: AtomicBool::new(true),
@@ -185,6 +188,22 @@ impl StateLog {
     /// Whether [`Self::is_deleted`] is true for any record. Does not block.
     pub fn has_deletions(&self) -> bool {
         !self.deleted_topics.read().is_empty()
+    }
+
+    /// Whether queues were removed for a deletion at this position or behind it. If the log is cut
+    /// there, the topic exists again, but only a new copy of the log fills its queues.
+    pub fn has_deleted_queues_from(&self, position: u64) -> bool {
+        self.deleted_queues_below.load(Ordering::Acquire) > position
+    }
+
+    /// Call this when the log has been emptied.
+    pub fn forget_deleted_queues(&self) {
+        self.deleted_queues_below.store(0, Ordering::Release);
+    }
+
+    fn note_deleted_queues(&self, position: u64) {
+        self.deleted_queues_below
+            .fetch_max(position + 1, Ordering::AcqRel);
     }
 
     /// Whether the waiting message at this position is delivered, although the progress may not

@@ -296,6 +296,7 @@ impl StateLog {
 
     /// Empties the queues of a topic that was deleted at this position.
     fn clear_queues(&self, topic: &str, position: u64) {
+        self.note_deleted_queues(position);
         for queue_id in self.store.queues_of(topic) {
             let result = self.store.set_queue_end(topic, queue_id, position, 0);
             report_queue_error(topic, queue_id, result);

@@ -148,6 +148,12 @@ impl StateLog {
         };
         if let Some(position) = self.log_deletion(&mut inner, row, entry_end) {
             self.forget_topic(topic, position);
+            self.note_deleted_queues(position);
+        }
+        if entry_end.is_none() && self.store.is_gated() {
+            // After a power cut, only the record tells a former master that the queues are gone.
+            self.store
+                .wait_flushed(self.store.appended(), FLUSH_TIMEOUT);
         }
         let deleted = self.store.delete_topic(topic);
         self.store.set_topic_blocked(topic, false);

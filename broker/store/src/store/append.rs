@@ -229,7 +229,7 @@ impl MessageStore {
             .max()
             .unwrap_or(0)
             .max(if prefix_len > 0 { total } else { 0 });
-        if self.frames.is_some() && state.gate.is_none() {
+        if state.is_gated && state.gate.is_none() {
             return Err(PutError::NotLeader);
         }
         let marks = messages.iter().fold(0, |all, m| all | m.queue.marks());

@@ -111,12 +111,11 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If the store is unwritable or has no Raft log, `term` is stale, or entries are pending.
+    /// If the store is unwritable or has no gate, `term` is stale, or entries are pending.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
         self.check_writable(DiskReservePriority::Essential, || 0)?;
-        let table = self.table().map_err(|_| PutError::NotLeader)?;
         let mut state = self.append.lock();
-        if term < table.last().term {
+        if !state.is_gated || term < self.last_entry().term {
             return Err(PutError::NotLeader);
         }
         if self.confirm_offset() < state.tail.position {

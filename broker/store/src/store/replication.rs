@@ -215,6 +215,46 @@ impl MessageStore {
         Ok(())
     }
 
+    /// For a plain log whose group elects its master. From now on `append` needs
+    /// [`MessageStore::open_gate`], and only [`MessageStore::advance_confirm`] makes records
+    /// visible.
+    pub fn require_gate(&self) {
+        self.append.lock().is_gated = true;
+        self.set_confirm(ConfirmOffsetMode::External);
+    }
+
+    /// Whether [`MessageStore::append`] needs an open gate.
+    pub fn is_gated(&self) -> bool {
+        self.append.lock().is_gated
+    }
+
+    /// Takes back [`MessageStore::advance_confirm`] for all that is appended from now on. Returns
+    /// the end of the log.
+    pub fn hold_confirm(&self) -> u64 {
+        let state = self.append.lock();
+        let end = state.tail.position;
+        self.confirm_limit.fetch_min(end, Ordering::AcqRel);
+        end
+    }
+
+    /// The end of the last record that is written completely. May block.
+    ///
+    /// # Errors
+    ///
+    /// If the log cannot be read.
+    pub fn last_record_end(&self) -> Result<u64, StoreError> {
+        let (confirm, written) = (self.confirm_offset(), self.written());
+        Ok(match self.record_ranges(confirm, written)?.last() {
+            None => confirm,
+            // A blank record is complete with its padding.
+            Some(&(start, end)) if end - start == END_FILE_MIN_BLANK => {
+                let padded = end.next_multiple_of(self.log.size());
+                if padded <= written { padded } else { start }
+            }
+            Some(&(_, end)) => end,
+        })
+    }
+
     /// A number that grows before and after visible records are cut off.
     pub fn truncation_count(&self) -> u64 {
         self.cuts.load(Ordering::Acquire)

@@ -74,6 +74,7 @@ fn chunks(mut stream: &[u8]) -> Vec<(u64, Vec<u8>)> {
     let (mut reader, mut chunks) = (HaChunkReader::default(), Vec::new());
     while let Some(piece) = reader.next(&mut stream).unwrap() {
         match piece {
+            HaStreamEvent::Confirm(_) | HaStreamEvent::Ping(_) => panic!("the roles are fixed"),
             HaStreamEvent::Heartbeat(_) => {}
             HaStreamEvent::Begin { position, .. } => chunks.push((position, Vec::new())),
             HaStreamEvent::Data { bytes, .. } => {

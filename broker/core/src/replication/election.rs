@@ -1,0 +1,71 @@
+//! The state of a broker in controller mode, for probes, metrics and requests.
+
+use std::time::Duration;
+
+use config::broker::{BrokerConfig, BrokerRole};
+use controller::MEMBER_TIMEOUT;
+use controller::member::GroupMember;
+use parking_lot::{Mutex, MutexGuard};
+
+/// Whether a send in controller mode waits for all in-sync slaves. Upstream ignores `brokerRole`
+/// there.
+pub fn is_synchronous(config: &BrokerConfig) -> bool {
+    config.broker_role == BrokerRole::SyncMaster
+        || config.all_ack_in_sync_state_set
+        || config.in_sync_replicas > 1
+}
+
+/// How many members must be in sync, with the master, for it to accept sends in controller mode.
+pub fn required_replicas(config: &BrokerConfig) -> usize {
+    let is_adaptive = config.enable_auto_in_sync_replicas || config.all_ack_in_sync_state_set;
+    let fixed = if is_adaptive {
+        1
+    } else {
+        config.in_sync_replicas
+    };
+    usize::try_from(fixed.max(config.min_in_sync_replicas)).unwrap_or(1)
+}
+
+/// The member, and its contact with the controller.
+#[derive(Debug)]
+pub struct ElectionState {
+    member: Mutex<GroupMember>,
+    contact: Mutex<ControllerContact>,
+}
+
+#[derive(Debug, Default)]
+struct ControllerContact {
+    answered_at: Option<Duration>,
+    error: Option<String>,
+}
+
+impl ElectionState {
+    /// For a member that has sent no heartbeat yet.
+    pub fn new(member: GroupMember) -> Self {
+        Self {
+            member: Mutex::new(member),
+            contact: Mutex::default(),
+        }
+    }
+
+    /// Locks the member. Only the replication thread changes it.
+    pub fn member(&self) -> MutexGuard<'_, GroupMember> {
+        self.member.lock()
+    }
+
+    /// Notes the time of a response on the monotonic clock, or why there was none.
+    pub fn set_controller_contact(&self, result: Result<Duration, String>) {
+        let mut contact = self.contact.lock();
+        contact.answered_at = result.as_ref().ok().copied().or(contact.answered_at);
+        contact.error = result.err();
+    }
+
+    /// Why the controller has not answered recently; `None` if it has.
+    pub fn controller_error(&self, now: Duration) -> Option<String> {
+        let contact = self.contact.lock();
+        let is_recent = |at| now.saturating_sub(at) < MEMBER_TIMEOUT;
+        let error = contact.error.as_deref().unwrap_or("no response yet");
+        (!contact.answered_at.is_some_and(is_recent))
+            .then(|| format!("the controller does not answer: {error}"))
+    }
+}

@@ -1,0 +1,326 @@
+//! Leads and follows as the controller assigns it ([`super::failover`]).
+//!
+//! A step that changes the log or the member's files is never cancelled, so that it cannot run
+//! beside the next assignment.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
+use broker_core::replication::election::is_synchronous;
+use controller::HEARTBEAT_INTERVAL;
+use controller::member::Assignment;
+use protocol::controller::MemberAddresses;
+use remoting::LogThrottle;
+use store::{MessageStore, StoreError};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::divergence::blocking;
+use super::failover::Failover;
+use super::peer::{self, HaPeerInfo};
+use super::protocol::{HaStreamStart, MemberHandshake};
+use super::{HaContext, slave};
+
+/// Limit of the wait until the slaves have all that a resigning master has appended. Requests are
+/// held meanwhile, and not for much longer.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval of the checks during this wait, and during that for the first slaves of an epoch.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Pause before a member resigns that cannot begin its epoch. It may be elected again at once.
+const RESIGN_PAUSE: Duration = Duration::from_secs(1);
+/// Limit of the wait for the sync of the log.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// First pause before the next attempt to reach the master; it doubles up to the last.
+const FIRST_RETRY: Duration = Duration::from_millis(5);
+const LAST_RETRY: Duration = Duration::from_millis(200);
+/// Shorter times without a master are normal in an election, and are not logged.
+const QUIET_OUTAGE: Duration = Duration::from_secs(10);
+
+/// Carries out one assignment after the other.
+pub(super) async fn run(node: &HaContext, failover: &Failover) {
+    let mut changes = failover.assignment.subscribe();
+    loop {
+        let assignment = changes.borrow_and_update().clone();
+        let mut task = AssignmentTask {
+            node,
+            failover,
+            changes: &mut changes,
+        };
+        match &assignment {
+            Assignment::Wait => drop(task.unless_reassigned(std::future::pending::<()>()).await),
+            Assignment::Lead(epoch) => {
+                task.lead(*epoch).await;
+                task.step_down().await;
+            }
+            Assignment::Follow(epoch, master) => drop(task.follow(*epoch, master).await),
+        }
+    }
+}
+
+/// Its functions return `None` when the assignment has changed.
+struct AssignmentTask<'a> {
+    node: &'a HaContext,
+    failover: &'a Failover,
+    changes: &'a mut watch::Receiver<Assignment>,
+}
+
+impl AssignmentTask<'_> {
+    async fn unless_reassigned<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            _ = self.changes.changed() => None,
+            done = work => Some(done),
+        }
+    }
+
+    async fn with_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&MessageStore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, String> {
+        let store = Arc::clone(&self.node.broker.store);
+        let done = blocking(move || work(&store)).await?;
+        done.map_err(|error| store::error_chain(&error))
+    }
+
+    /// Returns when this member is not the master of the epoch any more.
+    async fn lead(&mut self, epoch: u64) -> Option<()> {
+        let (node, failover) = (self.node, self.failover);
+        let broker = &node.broker;
+        let wants_successor = || failover.member().successor().is_some();
+        if let Err(reason) = self.begin_epoch(epoch).await {
+            tracing::warn!(epoch, reason, "cannot begin to serve as master");
+            self.unless_reassigned(sleep(RESIGN_PAUSE)).await?;
+            failover.resign(epoch);
+            return Some(());
+        }
+        // Like the first entry of a Raft leader: what this log has must be confirmed before it is
+        // shown, and be in its queues before the next message gets an offset.
+        let start = broker.store.written();
+        let is_confirmed = || {
+            let marks = failover.with_slaves(epoch, |_| ());
+            marks.is_some_and(|((), marks)| marks.confirm >= start)
+                && broker.store.open_gate(epoch).is_ok()
+        };
+        let mut pause = POLL_INTERVAL;
+        while !wants_successor() && !is_confirmed() {
+            self.unless_reassigned(sleep(pause)).await?;
+            pause = (pause + POLL_INTERVAL).min(HEARTBEAT_INTERVAL);
+        }
+        if broker.store.gate_is_open() {
+            self.serve(epoch).await;
+        }
+        while !wants_successor() {
+            self.unless_reassigned(failover.progressed.notified())
+                .await?;
+        }
+        self.hand_over(epoch).await
+    }
+
+    /// Drops a partial last record, syncs the log and then the epoch, and lets slaves connect.
+    async fn begin_epoch(&self, epoch: u64) -> Result<(), String> {
+        slave::wait_persisted(self.node).await?;
+        let log = self.with_store(|store| {
+            store.hold_confirm();
+            store.follow_log()?;
+            let end = store.last_record_end()?;
+            if end < store.written() {
+                store.truncate_to(end)?;
+            }
+            let is_synced = store.wait_flushed(end, FLUSH_TIMEOUT);
+            Ok(is_synced.then(|| store.min_phy_offset()..end))
+        });
+        let log = log.await?.ok_or("the log cannot be synced")?;
+        if self.failover.member().begin_epoch(epoch, log) {
+            self.failover.save().await?;
+            self.failover.member().lead(epoch, self.failover.now());
+        }
+        self.failover.refresh();
+        Ok(())
+    }
+
+    async fn serve(&self, epoch: u64) {
+        let broker = &self.node.broker;
+        let preparing = Arc::clone(broker);
+        // It panics only after a bug. The store's gate and the in-sync set guard the log anyway.
+        let _ = blocking(move || preparing.prepare_to_lead()).await;
+        let member = self.failover.member();
+        let Some(state) = member.state().filter(|state| state.epoch == epoch) else {
+            return;
+        };
+        tracing::info!(
+            epoch,
+            reason = %state.election.reason,
+            in_sync = ?state.in_sync,
+            end = broker.store.written(),
+            "serving as master"
+        );
+        drop(member);
+        broker.node.role.set(ReplicaRoleState {
+            role: ReplicaRole::Master,
+            broker_id: 0,
+            sync: is_synchronous(&broker.node.config()),
+            master: MasterAddress::default(),
+            term: epoch,
+        });
+    }
+
+    /// Takes no more requests, lets the slaves get the whole log with the last offsets, and resigns.
+    async fn hand_over(&mut self, epoch: u64) -> Option<()> {
+        let (broker, failover) = (&self.node.broker, self.failover);
+        tracing::info!(
+            epoch,
+            successor = failover.member().successor(),
+            "handing over"
+        );
+        end_master_role(self.node, failover);
+        let drained = async {
+            let state_log = Arc::clone(&broker.state_log);
+            let _ = blocking(move || state_log.tick()).await;
+            broker.store.close_gate();
+            broker.store.drive();
+            while broker.store.confirm_offset() < broker.store.appended()
+                || broker.acks.waiting() > 0
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let drained = self.unless_reassigned(timeout(DRAIN_TIMEOUT, drained));
+        if drained.await?.is_err() {
+            tracing::warn!("the slaves did not get the end of the log before the handover");
+        }
+        failover.resign(epoch);
+        Some(())
+    }
+
+    async fn step_down(&self) {
+        let broker = &self.node.broker;
+        broker.store.close_gate();
+        broker.store.hold_confirm();
+        broker.mark_pending_unknown();
+        end_master_role(self.node, self.failover);
+        self.failover.refresh();
+    }
+
+    /// Copies the master's log, and connects again whenever that ends.
+    async fn follow(&mut self, epoch: u64, master: &MemberAddresses) -> Option<()> {
+        let (node, failover) = (self.node, self.failover);
+        let link = &node.broker.link;
+        link.set_disconnected("a new master was elected".to_owned());
+        let (mut retry, mut since) = (FIRST_RETRY, Instant::now());
+        let mut outage = LogThrottle::default();
+        loop {
+            let ended = self.follow_once(epoch, master).await;
+            let was_connected = link.status().connected;
+            let Some(Err(error)) = ended else {
+                link.set_disconnected("the epoch has ended".to_owned());
+                return None;
+            };
+            let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+            let reason = error.to_string();
+            if was_connected {
+                tracing::info!(epoch, reason, "the connection to the master has ended");
+                (retry, since, outage) = (FIRST_RETRY, Instant::now(), LogThrottle::default());
+            } else if since.elapsed() > QUIET_OUTAGE
+                && outage.record_failure(std::time::Instant::now(), &reason)
+            {
+                let master = &master.for_brokers;
+                tracing::warn!(epoch, master, reason, "not following the master");
+            }
+            link.set_disconnected(reason);
+            failover.member().master_disconnected(epoch, is_refused);
+            if retry < LAST_RETRY {
+                // The controller may know more, or wait for this report.
+                failover.report_now();
+            }
+            self.unless_reassigned(sleep(retry)).await?;
+            retry = (retry * 2).min(LAST_RETRY);
+        }
+    }
+
+    /// One connection, which always ends with an error.
+    async fn follow_once(
+        &mut self,
+        epoch: u64,
+        master: &MemberAddresses,
+    ) -> Option<io::Result<std::convert::Infallible>> {
+        let (node, failover) = (self.node, self.failover);
+        let (broker, address) = (&node.broker, &master.for_brokers);
+        let info = peer::fetch_elected_master_info(&node.client, address, epoch);
+        let info = match self.unless_reassigned(info).await? {
+            Ok(info) => info,
+            Err(error) => return Some(Err(error)),
+        };
+        let aligned = self.align(address, &info).await;
+        let copy = async {
+            aligned?;
+            let mut stream = slave::connect(node, &master.replication, true).await?;
+            let start = HaStreamStart::Member(MemberHandshake {
+                epoch,
+                member: failover.member().id(),
+                position: broker.store.appended(),
+            });
+            slave::record_connection(node, &master.replication, true);
+            broker
+                .link
+                .update(|link| link.master_end = Some(info.written));
+            tokio::select! {
+                ended = slave::copy(node, &mut stream, start, None) => ended,
+                () = slave::watch_end(node, Some(address), true) => Ok(()),
+            }
+        };
+        let ended: Result<(), String> = self.unless_reassigned(copy).await?;
+        let closed = || "the master closed the connection".to_owned();
+        Some(Err(io::Error::other(ended.err().unwrap_or_else(closed))))
+    }
+
+    /// Makes this log a beginning of the master's, and takes its epochs.
+    async fn align(&self, address: &str, info: &HaPeerInfo) -> Result<(), String> {
+        let (node, failover) = (self.node, self.failover);
+        let broker = &node.broker;
+        slave::check_identity(node, address, info)?;
+        slave::wait_persisted(node).await?;
+        broker.store.hold_confirm();
+        self.with_store(MessageStore::follow_log).await?;
+        let (min, end) = (broker.store.min_phy_offset(), broker.store.written());
+        let common = (failover.member()).common_end(end, &info.epochs, info.written);
+        let common = common.unwrap_or(end).max(min);
+        if common < end {
+            failover.keep_truncated(common..end).await;
+        }
+        let mut kept = common;
+        if broker.state_log.has_deleted_queues_from(common) {
+            tracing::warn!(
+                "the new master has a topic that was deleted here: copying all of its log"
+            );
+            failover.distrust().await?;
+            kept = min;
+        }
+        if kept < end {
+            broker.link.update(|link| link.cut += end - kept);
+            self.with_store(move |store| store.truncate_to(kept))
+                .await?;
+        }
+        if kept == min {
+            broker.state_log.forget_deleted_queues();
+        }
+        // With common epochs, this is one checksum.
+        slave::align(node, address, info).await?;
+        if !failover.member().adopt(info.epochs.clone()) {
+            return Err("the epoch has ended".to_owned());
+        }
+        broker.link.update(|link| link.refused = Some(false));
+        failover.save().await
+    }
+}
+
+/// A former master is a slave at once, because all that it shows is confirmed.
+fn end_master_role(node: &HaContext, failover: &Failover) {
+    let id = i64::try_from(failover.member().id()).unwrap_or(i64::MAX);
+    node.broker.node.role.update(|role| {
+        if role.role == ReplicaRole::Master {
+            (role.role, role.broker_id) = (ReplicaRole::Slave, id);
+        }
+    });
+}

@@ -1,0 +1,193 @@
+//! The files of a member: upstream's `epochFileCheckpoint` and `brokerIdentity`, our own
+//! `memberState`, and the bytes that were cut off its log.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use broker_core::node::settings::BrokerSettings;
+use controller::epochs::EpochList;
+use controller::member::{GroupMember, StoredMemberState};
+use protocol::controller::MemberId;
+use store::{LastShutdown, MessageStore};
+
+/// Limit of the bytes of one cut that are kept.
+const MAX_KEPT_BYTES: u64 = 64 << 20;
+/// Number of cuts whose bytes are kept.
+const MAX_KEPT_CUTS: usize = 4;
+const COPY_BYTES: u64 = 256 << 10;
+
+/// The content of the files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct MemberFileContent {
+    pub(super) id: MemberId,
+    pub(super) epochs: EpochList,
+    pub(super) state: StoredMemberState,
+}
+
+impl MemberFileContent {
+    pub(super) fn of(member: &GroupMember) -> Self {
+        Self {
+            id: member.id(),
+            epochs: member.epochs().clone(),
+            state: member.stored(),
+        }
+    }
+}
+
+/// The paths of the files, and what they contain.
+#[derive(Debug)]
+pub(super) struct MemberFiles {
+    identity: PathBuf,
+    epochs: PathBuf,
+    state: PathBuf,
+    /// `cluster#name#`, with which `brokerIdentity` begins.
+    identity_prefix: String,
+    saved: MemberFileContent,
+}
+
+impl MemberFiles {
+    pub(super) fn new(settings: &BrokerSettings) -> Self {
+        let config = &settings.raw;
+        let path = |configured: &str, name| match configured {
+            "" => settings.root.join(name),
+            configured => configured.into(),
+        };
+        Self {
+            identity: path(&config.store_path_broker_identity, "brokerIdentity"),
+            epochs: path(&config.store_path_epoch_file, "epochFileCheckpoint"),
+            state: settings.root.join("memberState"),
+            identity_prefix: format!("{}#{}#", config.broker_cluster_name, config.broker_name),
+            saved: MemberFileContent::default(),
+        }
+    }
+
+    /// Reads the files, and saves at once what a power cut has changed.
+    pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<MemberFileContent> {
+        let id = |text: &str| {
+            let id = text.trim().strip_prefix(&self.identity_prefix);
+            (id.and_then(|id| id.parse().ok()))
+                .ok_or_else(|| format!("it does not name a member of {}", self.identity_prefix))
+        };
+        self.saved = MemberFileContent {
+            id: read(&self.identity, id)?,
+            epochs: self.read_epochs()?,
+            state: read(&self.state, |text| serde_json::from_str(text))?,
+        };
+        let mut content = self.saved.clone();
+        if store.written() == store.min_phy_offset() {
+            // Somebody may have removed only the log.
+            content.epochs = EpochList::default();
+            content.state.log_id = None;
+        }
+        if content.epochs.highest() == 0 {
+            // Without its epochs a log must be compared by checksums.
+            content.state.log_id = None;
+        }
+        content.state.is_trusted &=
+            content.state.log_id.is_some() && store.last_shutdown() != LastShutdown::PowerLost;
+        self.save(&content)?;
+        Ok(content)
+    }
+
+    /// Upstream overwrites this file in place, after it has made a backup.
+    fn read_epochs(&self) -> io::Result<EpochList> {
+        let own = read(&self.epochs, EpochList::decode);
+        if own.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
+            return own;
+        }
+        let backup = read(&self.epochs_backup(), EpochList::decode).ok();
+        backup.filter(|epochs| epochs.highest() > 0).map_or(own, Ok)
+    }
+
+    fn epochs_backup(&self) -> PathBuf {
+        self.epochs.with_added_extension("bak")
+    }
+
+    pub(super) fn is_saved(&self, content: &MemberFileContent) -> bool {
+        self.saved == *content
+    }
+
+    /// Writes and syncs the files that have changed.
+    pub(super) fn save(&mut self, content: &MemberFileContent) -> io::Result<()> {
+        if content.id != self.saved.id {
+            let identity = format!("{}{}", self.identity_prefix, content.id);
+            write(&self.identity, identity.as_bytes())?;
+        }
+        if content.epochs != self.saved.epochs {
+            write(&self.epochs, content.epochs.encode().as_bytes())?;
+            remove(&self.epochs_backup())?;
+        }
+        if content.state != self.saved.state {
+            write(&self.state, &serde_json::to_vec(&content.state)?)?;
+        }
+        self.saved = content.clone();
+        Ok(())
+    }
+
+    /// For a broker with a fixed role, whose messages belong to no epoch.
+    pub(super) fn remove(&self) -> io::Result<()> {
+        let paths = [&self.state, &self.epochs_backup(), &self.epochs];
+        paths.into_iter().try_for_each(|path| remove(path))
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    if !path.exists() {
+        return Ok(());
+    }
+    fs::remove_file(path).map_err(|error| with_path(path, &error))?;
+    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+}
+
+fn with_path(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+    io::Error::other(format!("{}: {error}", path.display()))
+}
+
+/// A file that is missing or empty gives the default value.
+fn read<T: Default, E: std::fmt::Display>(
+    path: &Path,
+    decode: impl FnOnce(&str) -> Result<T, E>,
+) -> io::Result<T> {
+    let remedy = "Remove the file to let this member join its group again";
+    match fs::read_to_string(path) {
+        Ok(text) if text.is_empty() => Ok(T::default()),
+        Ok(text) => decode(&text).map_err(|why| with_path(path, &format_args!("{why}. {remedy}"))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(with_path(path, &error)),
+    }
+}
+
+fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let directory = path.parent().map_or(Ok(()), fs::create_dir_all);
+    (directory.and_then(|()| store::replace_file(path, bytes))).map_err(|e| with_path(path, &e))
+}
+
+/// Copies a part of the log that is about to be cut off to `truncated/EPOCH-POSITION`. An
+/// asynchronous master may have acknowledged messages in it.
+pub(super) fn keep_truncated(
+    store: &MessageStore,
+    root: &Path,
+    epoch: u64,
+    range: Range<u64>,
+) -> io::Result<PathBuf> {
+    let directory = root.join("truncated");
+    store::ensure_private_dir(&directory)?;
+    let paths = fs::read_dir(&directory)?.map(|entry| entry.map(|entry| entry.path()));
+    let mut older = paths.collect::<io::Result<Vec<_>>>()?;
+    older.sort();
+    for path in older.iter().rev().skip(MAX_KEPT_CUTS - 1) {
+        fs::remove_file(path)?;
+    }
+    let path = directory.join(format!("{epoch:010}-{:020}", range.start));
+    let (mut file, mut bytes) = (File::create(&path)?, Vec::new());
+    let (mut at, end) = (range.start, range.end.min(range.start + MAX_KEPT_BYTES));
+    while at < end {
+        bytes.clear();
+        let max = (end - at).min(COPY_BYTES) as usize;
+        at += (store.read_range(at, max, &mut bytes)).map_err(io::Error::other)? as u64;
+        file.write_all(&bytes)?;
+    }
+    file.sync_all().map(|()| path)
+}

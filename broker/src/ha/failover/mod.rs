@@ -1,0 +1,290 @@
+//! Controller mode: name servers elect the master of this group (`docs/adr/0010-failover.md`).
+//!
+//! [`controller::member`] decides. This module sends its heartbeats, saves its files, and makes its
+//! decisions known to the store, to the responses that wait, and as the broker's role. The tasks in
+//! [`super::elected`] lead and follow. All of it runs on the replication thread.
+
+mod files;
+mod heartbeat;
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::node::role::{MasterAddress, ReplicaRole};
+use broker_core::replication::election::{ElectionState, is_synchronous, required_replicas};
+use controller::HEARTBEAT_INTERVAL;
+use controller::in_sync::{InSyncTracker, ReplicationMarks};
+use controller::member::{Assignment, GroupMember};
+use parking_lot::{Mutex, MutexGuard};
+use protocol::controller::{MemberActivity, MemberAddresses, MemberReport};
+use remoting::{LogThrottle, RemotingClient};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use self::files::{MemberFileContent, MemberFiles};
+use super::divergence::blocking;
+
+/// Limit of the wait of a stopping master for its successor's election.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The running part of a member.
+pub(crate) struct Failover {
+    broker: Arc<BrokerState>,
+    shared: Arc<ElectionState>,
+    controllers: Vec<String>,
+    client: RemotingClient,
+    /// Locked on threads that may block.
+    files: Arc<Mutex<MemberFiles>>,
+    /// The last published [`GroupMember::assignment`].
+    pub(super) assignment: watch::Sender<Assignment>,
+    /// Notified after heartbeats and reports of slaves.
+    pub(super) progressed: Notify,
+    /// This member may not lead, and the controller has named nobody to take over.
+    has_no_successor: watch::Sender<bool>,
+    wants_heartbeat: Notify,
+}
+
+impl Failover {
+    /// Reads the member's files and closes the log for appends. Returns `None` for a broker with a
+    /// fixed role, whose files from controller mode it removes.
+    pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
+        let (node, config) = (&broker.node, &broker.node.settings.raw);
+        let mut files = MemberFiles::new(&node.settings);
+        if !config.enable_controller_mode {
+            return files.remove().map(|()| None);
+        }
+        let content = files.load(&broker.store)?;
+        broker.store.require_gate();
+        let identity = MemberReport {
+            cluster: config.broker_cluster_name.clone(),
+            group: config.broker_name.clone(),
+            id: match content.id {
+                0 => u64::try_from(config.broker_id).unwrap_or(0),
+                saved => saved,
+            },
+            session: new_session(),
+            addresses: MemberAddresses {
+                for_clients: node.address().to_owned(),
+                for_brokers: node.address_for_brokers(),
+                replication: node.ha_address().to_owned(),
+            },
+            ..MemberReport::default()
+        };
+        let member = GroupMember::new(identity, content.state, content.epochs);
+        let shared = broker
+            .election
+            .get_or_init(|| Arc::new(ElectionState::new(member)));
+        Ok(Some(Self {
+            broker: Arc::clone(broker),
+            shared: Arc::clone(shared),
+            controllers: node.settings.controller_addresses(),
+            client: node.client(),
+            files: Arc::new(Mutex::new(files)),
+            assignment: watch::Sender::default(),
+            progressed: Notify::new(),
+            has_no_successor: watch::Sender::new(false),
+            wants_heartbeat: Notify::new(),
+        }))
+    }
+
+    pub(super) fn shared(&self) -> &ElectionState {
+        &self.shared
+    }
+
+    pub(super) fn member(&self) -> MutexGuard<'_, GroupMember> {
+        self.shared.member()
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.broker.node.clock.monotonic()
+    }
+
+    /// Sends heartbeats, and saves what nobody waits for, until the broker stops.
+    pub(super) async fn run(&self) {
+        let save = async {
+            let mut outage = LogThrottle::default();
+            loop {
+                if let Err(reason) = self.save().await
+                    && outage.record_failure(std::time::Instant::now(), &reason)
+                {
+                    tracing::warn!(reason, "cannot save the state of this member");
+                }
+                sleep(HEARTBEAT_INTERVAL).await;
+            }
+        };
+        tokio::join!(heartbeat::run(self), save);
+    }
+
+    /// Sends the next heartbeat without waiting for its interval.
+    pub(super) fn report_now(&self) {
+        self.wants_heartbeat.notify_one();
+    }
+
+    /// Ends the leadership of this epoch.
+    pub(super) fn resign(&self, epoch: u64) {
+        self.member().resign(epoch);
+        self.refresh();
+        self.report_now();
+    }
+
+    /// On a slave: takes the confirm mark of the master of this epoch.
+    pub(super) fn master_confirmed(&self, epoch: u64, confirm: u64) {
+        let (store, role) = (&self.broker.store, &self.broker.node.role);
+        store.advance_confirm(confirm);
+        let mut member = self.member();
+        member.master_confirmed(epoch, confirm, store.written());
+        // A broker that starts shows all of its log, so it serves only when that is confirmed.
+        let is_known = role.role() == ReplicaRole::Slave && role.current().term == epoch;
+        if !is_known && store.confirm_offset() <= confirm {
+            let id = i64::try_from(member.id()).unwrap_or(i64::MAX);
+            role.update(|now| {
+                (now.role, now.broker_id, now.term) = (ReplicaRole::Slave, id, epoch)
+            });
+        }
+    }
+
+    /// Returns when the member's current state is on disk.
+    pub(super) async fn save(&self) -> Result<(), String> {
+        let is_saved = |files: MutexGuard<'_, MemberFiles>| {
+            files.is_saved(&MemberFileContent::of(&self.member()))
+        };
+        if self.files.try_lock().is_some_and(is_saved) {
+            return Ok(());
+        }
+        let (files, shared) = (Arc::clone(&self.files), Arc::clone(&self.shared));
+        let saved = blocking(move || {
+            let mut files = files.lock();
+            let content = MemberFileContent::of(&shared.member());
+            files.save(&content)
+        });
+        saved.await?.map_err(|error| error.to_string())
+    }
+
+    /// Must come before a cut that may remove confirmed messages, so that this member is not
+    /// elected until it has them again.
+    pub(super) async fn distrust(&self) -> Result<(), String> {
+        self.member().distrust();
+        self.report_now();
+        self.save().await
+    }
+
+    /// Keeps a copy of a part of the log that is about to be cut off, if the disk has room.
+    pub(super) async fn keep_truncated(&self, range: Range<u64>) {
+        let epoch = self.member().last_report().seen_epoch;
+        let broker = Arc::clone(&self.broker);
+        let (at, bytes) = (range.start, range.end - range.start);
+        let kept = blocking(move || {
+            files::keep_truncated(&broker.store, &broker.node.settings.root, epoch, range)
+        });
+        let message = "cutting off the end of the log, which the new master does not have";
+        match kept.await.and_then(|kept| kept.map_err(|e| e.to_string())) {
+            Ok(copy) => tracing::info!(at, bytes, copy = %copy.display(), "{message}"),
+            Err(error) => tracing::warn!(at, bytes, error, "{message}, without a copy"),
+        }
+    }
+
+    /// Lets the member decide, and publishes the result.
+    pub(super) fn refresh(&self) {
+        let (store, now) = (&self.broker.store, self.now());
+        let (assignment, activity) = {
+            let member = self.member();
+            (member.assignment(), member.last_report().activity)
+        };
+        let review = |slaves: &mut InSyncTracker| slaves.review(now, || store.hold_confirm());
+        let reviewed = match assignment {
+            Assignment::Lead(epoch) => self.with_slaves(epoch, review),
+            _ => None,
+        };
+        match reviewed {
+            Some((true, _)) => self.report_now(),
+            Some((false, _)) => {}
+            None => self.broker.replicas.set_marks(0, None, true),
+        }
+        // Without an address, requests for the master are held instead of being forwarded.
+        let is_lost = matches!(
+            activity,
+            MemberActivity::MasterRefused | MemberActivity::MasterSilent
+        );
+        let master = match &assignment {
+            Assignment::Follow(_, master) if !is_lost => MasterAddress {
+                address: Some(master.for_brokers.clone()),
+                ha_address: Some(master.replication.clone()),
+            },
+            _ => MasterAddress::default(),
+        };
+        self.broker.node.role.update(|role| {
+            if role.role != ReplicaRole::Master {
+                role.master = master;
+            }
+        });
+        self.assignment.send_if_modified(|known| {
+            let is_new = *known != assignment;
+            *known = assignment;
+            is_new
+        });
+        self.progressed.notify_waiters();
+    }
+
+    /// Changes what the master of this epoch knows of its slaves, then shows messages and sends
+    /// responses as far as that allows. `None` if the epoch is over.
+    pub(super) fn with_slaves<T>(
+        &self,
+        epoch: u64,
+        change: impl FnOnce(&mut InSyncTracker) -> T,
+    ) -> Option<(T, ReplicationMarks)> {
+        let BrokerState {
+            node,
+            store,
+            replicas,
+            acks,
+            ..
+        } = &*self.broker;
+        let config = node.config();
+        let (result, marks) = {
+            let mut member = self.member();
+            let slaves = member.tracker(epoch)?;
+            (change(slaves), slaves.marks(required_replicas(&config)))
+        };
+        let is_leased = marks.has_enough && !is_synchronous(&config);
+        let lease = marks.lease_until.filter(|_| is_leased);
+        replicas.set_marks(marks.replicated, lease, marks.has_enough);
+        store.advance_confirm(marks.confirm);
+        acks.release_replicated(&store.watermarks(), replicas.replicated_position());
+        Some((result, marks))
+    }
+
+    /// What the master of this epoch tells its slaves; `None` if the epoch is over.
+    pub(super) fn confirm_mark(&self, epoch: u64) -> Option<u64> {
+        let confirm = self.member().tracker(epoch)?.marks(1).confirm;
+        Some(confirm.min(self.broker.store.written()))
+    }
+
+    /// For a broker that stops: waits until another member is elected, unless there is none.
+    pub(super) async fn retire(&self) {
+        let mut assignment = self.assignment.subscribe();
+        let mut has_no_successor = self.has_no_successor.subscribe();
+        if !matches!(*assignment.borrow(), Assignment::Lead(_)) {
+            return;
+        }
+        self.report_now();
+        let is_following = |now: &Assignment| matches!(now, Assignment::Follow(..));
+        let handed_over = async {
+            tokio::select! {
+                _ = assignment.wait_for(is_following) => {}
+                _ = has_no_successor.wait_for(|none| *none && self.broker.node.is_master()) => {}
+            }
+        };
+        if timeout(RETIRE_TIMEOUT, handed_over).await.is_err() {
+            tracing::warn!("no other member was elected before this master stopped");
+        }
+    }
+}
+
+/// A random number that JSON parsers with floating-point numbers read exactly.
+fn new_session() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(std::time::SystemTime::now()) >> 11
+}

@@ -1,0 +1,107 @@
+//! What a broker in controller mode says about itself and its group.
+
+use broker_core::BrokerState;
+use broker_core::node::role::ReplicaRole;
+use protocol::controller::{MemberActivity, MemberStatus};
+use remoting::metrics::MetricsPage;
+use serde_json::{Value, json};
+
+/// The response to FAILOVER_STATUS; `None` if the broker is not in controller mode.
+pub(crate) fn member_status(broker: &BrokerState) -> Option<MemberStatus> {
+    let election = broker.election.get()?;
+    let controller_error = election.controller_error(broker.node.clock.monotonic());
+    let (role, link) = (broker.node.role.role(), broker.link.status());
+    let member = election.member();
+    let report = member.last_report().clone();
+    let has_controller = controller_error.is_none();
+    let is_settled = match role {
+        ReplicaRole::Master => true,
+        ReplicaRole::Slave => report.activity == MemberActivity::Following,
+        ReplicaRole::Undecided => false,
+    };
+    let problem = (!is_settled).then(|| {
+        let of_link = link
+            .problem
+            .map(|why| format!("not following the master: {why}"));
+        (controller_error.or_else(|| member.problem().map(str::to_owned)))
+            .or(of_link.filter(|_| report.activity != MemberActivity::Leading))
+            .unwrap_or_else(|| "the group is changing its master".to_owned())
+    });
+    Some(MemberStatus {
+        report,
+        state: member.state().cloned(),
+        is_master: role == ReplicaRole::Master,
+        has_controller,
+        refuses_sends: role == ReplicaRole::Master && !broker.replicas.has_enough(),
+        problem,
+    })
+}
+
+/// A member is ready if it serves as master, or could be elected.
+pub(super) fn ready(status: MemberStatus) -> Result<(), String> {
+    let id = status.report.id;
+    let is_in_sync = status.state.is_some_and(|s| s.in_sync.contains(&id));
+    match status.problem {
+        Some(problem) => Err(problem),
+        None if status.is_master || is_in_sync && status.report.is_trusted => Ok(()),
+        None => Err("not in sync with its master yet".to_owned()),
+    }
+}
+
+/// The body of the response to GET_BROKER_EPOCH_CACHE (upstream `EpochEntryCache`).
+pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
+    let (config, end) = (&broker.node.settings.raw, broker.store.written());
+    let member = broker.election.get()?.member();
+    let last = member.epochs().epoch_at(end);
+    let entries = member.epochs().ranges(end).map(|(entry, end)| {
+        let end = if entry.epoch == last {
+            i64::MAX as u64
+        } else {
+            end
+        };
+        json!({"epoch": entry.epoch, "startOffset": entry.start, "endOffset": end})
+    });
+    Some(json!({
+        "clusterName": config.broker_cluster_name,
+        "brokerName": config.broker_name,
+        "brokerId": broker.node.role.current().broker_id,
+        "epochList": entries.collect::<Vec<_>>(),
+        "maxOffset": end,
+    }))
+}
+
+pub(super) fn write_metrics(page: &mut MetricsPage, status: &MemberStatus) {
+    page.flag(
+        "rocketmq_failover_has_controller",
+        "1 while the controller answers; without it no master can be elected",
+        status.has_controller,
+    );
+    page.flag(
+        "rocketmq_failover_refuses_sends",
+        "1 on a master with fewer in-sync members than required",
+        status.refuses_sends,
+    );
+    let Some(state) = &status.state else {
+        return;
+    };
+    page.gauge(
+        "rocketmq_failover_epoch",
+        "the newest epoch that this member knows",
+        state.epoch,
+    );
+    let members = state.members.keys().map(|id| {
+        let is_in_sync = state.in_sync.contains(id);
+        (vec![("member", id.to_string())], u64::from(is_in_sync))
+    });
+    page.gauges(
+        "rocketmq_failover_member_in_sync",
+        "1 when a member is in the in-sync set",
+        members.collect(),
+    );
+    let reason = vec![("reason", state.election.reason.to_string())];
+    page.gauges(
+        "rocketmq_failover_last_election_timestamp_seconds",
+        "time of the group's last election, with its reason",
+        vec![(reason, state.election.time_ms / 1_000)],
+    );
+}

@@ -1,0 +1,156 @@
+//! Where each epoch begins in a member's log, and where two logs part (Kafka's KIP-101).
+
+use serde::{Deserialize, Serialize};
+
+/// The beginning of an epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpochStart {
+    /// The epoch.
+    pub epoch: u64,
+    /// The end of its master's log when that was elected, in bytes.
+    pub start: u64,
+}
+
+/// The text is not that of [`EpochList::encode`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("its count, checksum or order is wrong")]
+pub struct DamagedEpochList;
+
+/// The epochs of a log, the oldest first. Their numbers may have gaps. A slave has the list of its
+/// master, so the last ones may begin behind the end of its log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpochList(Vec<EpochStart>);
+
+impl EpochList {
+    /// Reads upstream's `epochFileCheckpoint` (`CheckpointFile`, `EpochFileCache`).
+    ///
+    /// # Errors
+    ///
+    /// If the text is damaged.
+    pub fn decode(text: &str) -> Result<Self, DamagedEpochList> {
+        let lines: Vec<&str> = text.lines().collect();
+        let [count, stored, entries @ ..] = &lines[..] else {
+            return Err(DamagedEpochList);
+        };
+        let entry = |line: &&str| {
+            let (epoch, start) = line.split_once('-')?;
+            let (epoch, start) = (epoch.parse().ok()?, start.parse().ok()?);
+            Some(EpochStart { epoch, start })
+        };
+        let list: Option<Vec<_>> = entries.iter().map(entry).collect();
+        let is_intact = |list: &Vec<EpochStart>| {
+            count.parse() == Ok(list.len())
+                && stored.parse() == Ok(checksum(&list_lines(list)))
+                && list.is_sorted_by(|a, b| a.epoch < b.epoch && a.start <= b.start)
+        };
+        list.filter(is_intact).map(Self).ok_or(DamagedEpochList)
+    }
+
+    /// The text of that file: the count, the checksum, and a line `epoch-start` for each epoch.
+    pub fn encode(&self) -> String {
+        let lines = list_lines(&self.0);
+        format!("{}\n{}\n{lines}", self.0.len(), checksum(&lines))
+    }
+
+    /// The highest epoch; 0 if there is none.
+    pub fn highest(&self) -> u64 {
+        self.0.last().map_or(0, |last| last.epoch)
+    }
+
+    /// Where the highest epoch begins; 0 if there is none.
+    pub fn last_start(&self) -> u64 {
+        self.0.last().map_or(0, |last| last.start)
+    }
+
+    /// The epochs of a log that ends at `end`, each with its own end.
+    pub fn ranges(&self, end: u64) -> impl DoubleEndedIterator<Item = (EpochStart, u64)> {
+        let entries = &self.0[..self.0.partition_point(|entry| entry.start <= end)];
+        let end_of = move |at: usize| entries.get(at + 1).map_or(end, |next| next.start);
+        let numbered = entries.iter().enumerate();
+        numbered.map(move |(at, entry)| (*entry, end_of(at)))
+    }
+
+    /// The last epoch of a log that ends at `end`; 0 if there is none.
+    pub fn epoch_at(&self, end: u64) -> u64 {
+        self.ranges(end).next_back().map_or(0, |(e, _)| e.epoch)
+    }
+
+    /// Adds an epoch at the end of the log. Epochs without messages in `log` are dropped.
+    pub fn begin(&mut self, epoch: u64, log: std::ops::Range<u64>) {
+        let has_messages = |(entry, end): &(EpochStart, u64)| *end > entry.start.max(log.start);
+        let kept = self.ranges(log.end).filter(has_messages);
+        let start = log.end;
+        let next = EpochStart { epoch, start };
+        self.0 = kept.map(|(entry, _)| entry).chain([next]).collect();
+    }
+
+    /// Up to where this log and another one are equal: the end of the last epoch that both have, in
+    /// the log in which it is shorter. `None` if they have no epoch in common.
+    pub fn common_end(&self, end: u64, other: &Self, other_end: u64) -> Option<u64> {
+        self.ranges(end).rev().find_map(|(entry, end)| {
+            let (_, other_end) = other.ranges(other_end).find(|(other, _)| *other == entry)?;
+            Some(end.min(other_end))
+        })
+    }
+
+    /// Where the part of a log ends that lies before all of its epochs.
+    pub fn first_start(&self, end: u64) -> u64 {
+        self.0.first().map_or(end, |first| first.start.min(end))
+    }
+}
+
+fn list_lines(entries: &[EpochStart]) -> String {
+    let line = |entry: &EpochStart| format!("{}-{}\n", entry.epoch, entry.start);
+    entries.iter().map(line).collect()
+}
+
+/// Upstream's `UtilAll.crc32`, which clears the sign bit.
+fn checksum(lines: &str) -> u32 {
+    crc32fast::hash(lines.as_bytes()) & 0x7fff_ffff
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(entries: &[(u64, u64)]) -> EpochList {
+        let entry = |&(epoch, start)| EpochStart { epoch, start };
+        EpochList(entries.iter().map(entry).collect())
+    }
+
+    #[test]
+    fn logs_part_where_the_last_common_epoch_ends() {
+        let master = list(&[(1, 0), (3, 100), (7, 250)]);
+        for (own, end, common) in [
+            (list(&[(1, 0)]), 80, Some(80)),
+            (list(&[(1, 0)]), 130, Some(100)),
+            (list(&[(1, 0), (2, 90)]), 500, Some(90)),
+            (list(&[(1, 0), (3, 100), (5, 260)]), 270, Some(250)),
+            (master.clone(), 50, Some(50)),
+            (master.clone(), 300, Some(300)),
+            (list(&[(3, 90)]), 200, None),
+            (list(&[]), 200, None),
+        ] {
+            assert_eq!(own.common_end(end, &master, 400), common, "{own:?} {end}");
+        }
+    }
+
+    #[test]
+    fn a_new_epoch_drops_those_without_messages() {
+        let mut epochs = list(&[(1, 0), (2, 100), (3, 200), (4, 300), (5, 400)]);
+        epochs.begin(9, 100..300);
+        assert_eq!(epochs, list(&[(2, 100), (3, 200), (9, 300)]));
+        assert_eq!((epochs.epoch_at(299), epochs.epoch_at(300)), (3, 9));
+    }
+
+    #[test]
+    fn a_damaged_file_is_refused() {
+        let epochs = list(&[(1, 0), (2, 0), (7, 4_711)]);
+        let text = epochs.encode();
+        assert_eq!(EpochList::decode(&text), Ok(epochs));
+        let unordered = list(&[(2, 0), (1, 5)]).encode();
+        for damaged in ["", &text[..text.len() - 2], &text[2..], &unordered] {
+            assert_eq!(EpochList::decode(damaged), Err(DamagedEpochList));
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! A master's view of its slaves in one epoch: for whom it waits, and what it proposes.
+//!
+//! The master waits for every member that the controller could elect. So it waits for a joining
+//! slave before it proposes it, and for a leaving one until the controller has committed that. This
+//! fences a former master without a clock: its successor does not acknowledge to it any more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use protocol::controller::MemberId;
+
+use crate::{MASTER_LEASE, MEMBER_TIMEOUT};
+
+/// The master begins to wait for a slave that is at most this far behind. Under load no slave ever
+/// has the whole log.
+const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
+
+/// One replication connection of a slave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlaveConnectionId {
+    /// The slave.
+    pub member: MemberId,
+    serial: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SlaveProgress {
+    /// Number of its connections in this epoch.
+    serial: u64,
+    is_closed: bool,
+    is_joining: bool,
+    position: u64,
+    /// The slave has all that the master had at this time.
+    caught_up_at: Option<Duration>,
+    /// A later time, and the end of the master's log then.
+    target: (Duration, u64),
+    /// When the last heartbeat was sent that it has confirmed.
+    confirmed_at: Option<Duration>,
+}
+
+impl SlaveProgress {
+    fn is_within(&self, lag: Duration, now: Duration) -> bool {
+        let is_recent = |at| now.saturating_sub(at) < lag;
+        !self.is_closed && self.caught_up_at.is_some_and(is_recent)
+    }
+}
+
+/// What a master may show and acknowledge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicationMarks {
+    /// Every member that could be elected has the log up to here; `u64::MAX` if the master is the
+    /// only one. Consumers see nothing behind it.
+    pub confirm: u64,
+    /// The same, if these members are at least as many as required; else 0. A send needs both.
+    pub replicated: u64,
+    /// Whether enough members are in sync to accept sends.
+    pub has_enough: bool,
+    /// No other master can be elected before this time, unless this process ends.
+    pub lease_until: Option<Duration>,
+}
+
+/// See the description of this module. All times are on the master's monotonic clock.
+#[derive(Clone, Debug)]
+pub struct InSyncTracker {
+    master: MemberId,
+    committed: BTreeSet<MemberId>,
+    /// Counts as both committed and refused until the group's state has a new version.
+    proposal: Option<BTreeSet<MemberId>>,
+    slaves: BTreeMap<MemberId, SlaveProgress>,
+    /// Never decreases. It is out of date while the master waits for nobody.
+    confirm: u64,
+    controller_confirmed_at: Option<Duration>,
+}
+
+impl InSyncTracker {
+    pub(crate) fn new(master: MemberId, in_sync: &BTreeSet<MemberId>, now: Duration) -> Self {
+        let awaited = SlaveProgress {
+            caught_up_at: Some(now),
+            ..SlaveProgress::default()
+        };
+        let slaves = in_sync.iter().filter(|id| **id != master);
+        Self {
+            master,
+            committed: in_sync.clone(),
+            proposal: None,
+            slaves: slaves.map(|id| (*id, awaited)).collect(),
+            confirm: 0,
+            controller_confirmed_at: None,
+        }
+    }
+
+    pub(crate) fn proposal(&self) -> Option<&BTreeSet<MemberId>> {
+        self.proposal.as_ref()
+    }
+
+    /// Takes the in-sync set of a new version of the group's state.
+    pub(crate) fn set_committed(&mut self, in_sync: &BTreeSet<MemberId>) {
+        (self.committed, self.proposal) = (in_sync.clone(), None);
+        for id in in_sync.iter().filter(|id| **id != self.master) {
+            self.slaves.entry(*id).or_default().is_joining = false;
+        }
+    }
+
+    pub(crate) fn renew_lease(&mut self, sent_at: Duration) {
+        self.controller_confirmed_at = self.controller_confirmed_at.max(Some(sent_at));
+    }
+
+    /// Notes a new connection of a slave, which replaces its former one. Its log is a beginning of
+    /// the master's, which ends at `end`.
+    pub fn connect(
+        &mut self,
+        member: MemberId,
+        position: u64,
+        end: u64,
+        now: Duration,
+    ) -> SlaveConnectionId {
+        let slave = self.slaves.entry(member).or_default();
+        slave.serial += 1;
+        (slave.is_closed, slave.target) = (false, (now, end));
+        let serial = slave.serial;
+        let connection = SlaveConnectionId { member, serial };
+        self.report(connection, position, end, now);
+        connection
+    }
+
+    fn slave(&mut self, connection: SlaveConnectionId) -> Option<&mut SlaveProgress> {
+        let slave = self.slaves.get_mut(&connection.member)?;
+        (slave.serial == connection.serial).then_some(slave)
+    }
+
+    /// Notes that a slave has the log up to `position`. Returns false if its connection was
+    /// replaced.
+    pub fn report(
+        &mut self,
+        connection: SlaveConnectionId,
+        position: u64,
+        end: u64,
+        now: Duration,
+    ) -> bool {
+        let Some(slave) = self.slave(connection) else {
+            return false;
+        };
+        slave.position = position;
+        if position >= slave.target.1 {
+            let reached = if position >= end { now } else { slave.target.0 };
+            (slave.caught_up_at, slave.target) = (Some(reached), (now, end));
+        }
+        true
+    }
+
+    /// Notes that a slave has confirmed the heartbeat that was sent at this time.
+    pub fn confirm_heartbeat(&mut self, connection: SlaveConnectionId, sent_at: Duration) {
+        if let Some(slave) = self.slave(connection) {
+            slave.confirmed_at = slave.confirmed_at.max(Some(sent_at));
+        }
+    }
+
+    /// Notes that a connection has closed.
+    pub fn disconnect(&mut self, connection: SlaveConnectionId) {
+        if let Some(slave) = self.slave(connection) {
+            slave.is_closed = true;
+        }
+    }
+
+    fn awaited(&self) -> impl Iterator<Item = &SlaveProgress> + Clone {
+        let is_proposed = |id| self.proposal.as_ref().is_some_and(|set| set.contains(id));
+        (self.slaves.iter())
+            .filter(move |(id, s)| s.is_joining || self.committed.contains(id) || is_proposed(*id))
+            .map(|(_, slave)| slave)
+    }
+
+    /// Decides who joins and leaves. Returns true if there is a new proposal.
+    ///
+    /// `hold_confirm` is called when the master was alone so far. It must keep what is appended
+    /// from now on from being confirmed, and return the end of the log.
+    pub fn review(&mut self, now: Duration, hold_confirm: impl FnOnce() -> u64) -> bool {
+        let was_alone = self.awaited().next().is_none();
+        for (id, slave) in &mut self.slaves {
+            let lag = if slave.is_joining {
+                MEMBER_TIMEOUT
+            } else {
+                MAX_JOIN_LAG
+            };
+            slave.is_joining = !self.committed.contains(id) && slave.is_within(lag, now);
+        }
+        if was_alone && self.awaited().next().is_some() {
+            self.confirm = self.confirm.max(hold_confirm());
+        }
+        if self.proposal.is_some() {
+            return false;
+        }
+        let is_wanted = |id, slave: &SlaveProgress| {
+            let is_member = self.committed.contains(id);
+            slave.is_within(MEMBER_TIMEOUT, now)
+                && (is_member || slave.is_joining && slave.position >= self.confirm)
+        };
+        let wanted = self.slaves.iter().filter(|(id, s)| is_wanted(*id, s));
+        let wanted: BTreeSet<_> = wanted.map(|(id, _)| *id).chain([self.master]).collect();
+        self.proposal = (wanted != self.committed).then_some(wanted);
+        self.proposal.is_some()
+    }
+
+    /// The current marks. `required` is the least number of in-sync members, with the master.
+    pub fn marks(&mut self, required: usize) -> ReplicationMarks {
+        let least = self.awaited().map(|slave| slave.position).min();
+        self.confirm = self.confirm.max(least.unwrap_or(0));
+        let has_enough = 1 + self.awaited().count() >= required;
+        let by_slaves = self.awaited().map(|slave| slave.confirmed_at).min();
+        let confirmed_at = by_slaves.flatten().max(self.controller_confirmed_at);
+        ReplicationMarks {
+            confirm: least.map_or(u64::MAX, |_| self.confirm),
+            replicated: if has_enough {
+                least.unwrap_or(u64::MAX)
+            } else {
+                0
+            },
+            has_enough,
+            lease_until: confirmed_at.map(|at| at + MASTER_LEASE),
+        }
+    }
+}

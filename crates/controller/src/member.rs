@@ -1,0 +1,311 @@
+//! What a broker does in its group, from the controller's responses and what it hears of its
+//! master.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use protocol::controller::{
+    GroupState, MemberActivity, MemberAddresses, MemberHeartbeatResponse, MemberId, MemberReport,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::epochs::EpochList;
+use crate::in_sync::InSyncTracker;
+use crate::{MAX_MEMBERS, MEMBER_TIMEOUT};
+
+/// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StoredMemberState {
+    /// As [`MemberReport::log_id`].
+    pub log_id: Option<u64>,
+    /// As [`MemberReport::is_trusted`].
+    pub is_trusted: bool,
+    /// The number of members in the last state of the group that it has seen.
+    pub members: usize,
+}
+
+/// What a member must do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Assignment {
+    /// Neither of the others.
+    #[default]
+    Wait,
+    /// Be the master of this epoch.
+    Lead(u64),
+    /// Copy the log of the master of this epoch.
+    Follow(u64, MemberAddresses),
+}
+
+/// See the description of this module. All times are on the member's monotonic clock.
+#[derive(Clone, Debug)]
+pub struct GroupMember {
+    /// Its last report. The identity and the activity are kept here.
+    report: MemberReport,
+    stored: StoredMemberState,
+    epochs: EpochList,
+    state: Option<GroupState>,
+    successor: Option<MemberId>,
+    /// Why the controller has no master for the group, or why its state does not fit this log.
+    problem: Option<String>,
+    master_heard_at: Duration,
+    /// The controller may have a report that the master is lost, and may act on it.
+    has_reported_loss: bool,
+    tracker: Option<InSyncTracker>,
+}
+
+impl GroupMember {
+    /// A member that starts. Of `identity`, the names, the id, the session and the addresses count.
+    pub fn new(identity: MemberReport, stored: StoredMemberState, epochs: EpochList) -> Self {
+        Self {
+            report: identity,
+            stored,
+            epochs,
+            state: None,
+            successor: None,
+            problem: None,
+            master_heard_at: Duration::ZERO,
+            has_reported_loss: false,
+            tracker: None,
+        }
+    }
+
+    /// Its id; 0 until the controller has chosen one.
+    pub fn id(&self) -> MemberId {
+        self.report.id
+    }
+
+    /// Its last report, with its current activity.
+    pub fn last_report(&self) -> &MemberReport {
+        &self.report
+    }
+
+    /// What must be on its volume.
+    pub fn stored(&self) -> StoredMemberState {
+        self.stored
+    }
+
+    /// The epochs of its log.
+    pub fn epochs(&self) -> &EpochList {
+        &self.epochs
+    }
+
+    /// The newest state of the group that it has seen.
+    pub fn state(&self) -> Option<&GroupState> {
+        self.state.as_ref()
+    }
+
+    /// The member for which this master shall resign.
+    pub fn successor(&self) -> Option<MemberId> {
+        self.successor
+    }
+
+    /// Why it cannot lead or follow, as far as the controller's last response shows.
+    pub fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
+    }
+
+    /// Its next heartbeat. `log` is the part of the log that it has; `total_replicas` is the
+    /// configured size of the group, or 1.
+    pub fn report(
+        &mut self,
+        log: Range<u64>,
+        total_replicas: usize,
+        may_lead: bool,
+        now: Duration,
+    ) -> MemberReport {
+        use MemberActivity::{Following, MasterRefused, MasterSilent, Waiting};
+        let is_silent = now.saturating_sub(self.master_heard_at) >= MEMBER_TIMEOUT;
+        if is_silent && self.state.is_some() && matches!(self.report.activity, Waiting | Following)
+        {
+            self.report.activity = MasterSilent;
+        }
+        self.has_reported_loss |= matches!(self.report.activity, MasterRefused | MasterSilent);
+        // A store from elsewhere has most likely had a peer, whose log may be longer.
+        let is_foreign = self.stored.log_id.is_none() && !log.is_empty();
+        let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
+        let state = self.state.as_ref();
+        self.report = MemberReport {
+            sequence: self.report.sequence + 1,
+            replicas: match total_replicas {
+                0 | 1 => self
+                    .stored
+                    .members
+                    .max(if is_foreign { id.max(2) } else { 1 }),
+                configured => configured,
+            },
+            log_id: self.stored.log_id,
+            last_epoch: self.epochs.epoch_at(log.end),
+            end: if log.is_empty() { 0 } else { log.end },
+            is_trusted: self.stored.is_trusted,
+            may_lead,
+            seen_epoch: state.map_or(self.epochs.highest(), |state| state.epoch),
+            seen_version: state.map_or(0, |state| state.version),
+            proposal: (self.tracker.as_ref()).and_then(|tracker| tracker.proposal().cloned()),
+            ..std::mem::take(&mut self.report)
+        };
+        self.report.clone()
+    }
+
+    /// Takes the response to the last report, which was sent at `sent_at`.
+    pub fn accept(
+        &mut self,
+        sent: &MemberReport,
+        response: MemberHeartbeatResponse,
+        sent_at: Duration,
+        now: Duration,
+    ) {
+        use MemberActivity::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
+        self.has_reported_loss = matches!(sent.activity, MasterRefused | MasterSilent);
+        (self.report.id, self.problem) = (response.id, response.problem);
+        self.successor = None;
+        let Some(state) = response.state else {
+            return;
+        };
+        let is_elected = state.master == self.id() && state.master_session == self.report.session;
+        let is_other_log = self.stored.log_id.is_some_and(|own| own != state.log_id);
+        if is_other_log && sent.end > 0 || state.epoch < self.epochs.highest() {
+            self.problem = Some(
+                "this log is newer than that of the group, or the group's was restored or begun again. It is kept: empty this member's volume to let it join".to_owned(),
+            );
+            if is_other_log {
+                (self.state, self.tracker, self.report.activity) = (None, None, Waiting);
+            }
+            return;
+        }
+        let known = self.state.as_ref().map_or((0, 0), |s| (s.epoch, s.version));
+        if (state.epoch, state.version) < known {
+            return;
+        }
+        if state.epoch > known.0 {
+            // It may have cut its log since it reported that it can be trusted.
+            let may_serve = self.stored.is_trusted || !state.election.reason.is_clean();
+            self.report.activity = match (is_elected, may_serve) {
+                (true, true) => Leading,
+                (true, false) => Resigned,
+                (false, _) => Waiting,
+            };
+            (self.tracker, self.master_heard_at) = (None, now);
+        }
+        if let Some(tracker) = &mut self.tracker {
+            tracker.renew_lease(sent_at);
+            if state.version > known.1 {
+                tracker.set_committed(&state.in_sync);
+            }
+        }
+        self.successor = response.successor.filter(|_| is_elected);
+        self.stored.members = state.members.len();
+        self.state = Some(state);
+    }
+
+    /// What it must do now.
+    pub fn assignment(&self) -> Assignment {
+        let Some(state) = &self.state else {
+            return Assignment::Wait;
+        };
+        match state.members.get(&state.master) {
+            _ if self.report.activity == MemberActivity::Leading => Assignment::Lead(state.epoch),
+            Some(master) if state.master != self.id() => {
+                Assignment::Follow(state.epoch, master.clone())
+            }
+            _ => Assignment::Wait,
+        }
+    }
+
+    /// On an elected member whose log is synced and ends with a whole record: adds the epoch. The
+    /// caller saves [`Self::epochs`] and [`Self::stored`], and then calls [`Self::lead`]. Returns
+    /// false if the assignment has changed.
+    pub fn begin_epoch(&mut self, epoch: u64, log: Range<u64>) -> bool {
+        let is_current = self.assignment() == Assignment::Lead(epoch);
+        if is_current {
+            self.epochs.begin(epoch, log);
+            self.stored.log_id = self.state.as_ref().map(|state| state.log_id);
+            self.stored.is_trusted = true;
+        }
+        is_current
+    }
+
+    /// Lets slaves connect. The master may serve when its confirm mark has reached the beginning of
+    /// the epoch.
+    pub fn lead(&mut self, epoch: u64, now: Duration) {
+        if let Some(state) = &self.state
+            && self.assignment() == Assignment::Lead(epoch)
+        {
+            self.tracker = Some(InSyncTracker::new(self.id(), &state.in_sync, now));
+        }
+    }
+
+    /// The epoch in which slaves may connect to this member.
+    pub fn leading_epoch(&self) -> Option<u64> {
+        self.tracker.as_ref().and(self.state()).map(|s| s.epoch)
+    }
+
+    /// The slaves of this master in this epoch.
+    pub fn tracker(&mut self, epoch: u64) -> Option<&mut InSyncTracker> {
+        let is_current = self.leading_epoch() == Some(epoch);
+        self.tracker.as_mut().filter(|_| is_current)
+    }
+
+    /// Ends the leadership of this epoch for good, so that the controller elects another master.
+    pub fn resign(&mut self, epoch: u64) {
+        if self.assignment() == Assignment::Lead(epoch) {
+            (self.report.activity, self.tracker) = (MemberActivity::Resigned, None);
+        }
+    }
+
+    /// Up to where this log is equal to the master's. `None` if it comes from elsewhere, where the
+    /// same epochs may have had other messages.
+    pub fn common_end(&self, end: u64, master: &EpochList, master_end: u64) -> Option<u64> {
+        let is_same_log = self.stored.log_id == self.state().map(|state| state.log_id);
+        let before_epochs = (self.epochs.first_start(end)).min(master.first_start(master_end));
+        let common = self.epochs.common_end(end, master, master_end);
+        is_same_log.then(|| common.unwrap_or(before_epochs))
+    }
+
+    /// On a slave whose log is a beginning of the master's: takes the master's epochs. The caller
+    /// saves them and [`Self::stored`] before it copies. Returns false if the epoch is over.
+    pub fn adopt(&mut self, epochs: EpochList) -> bool {
+        let Some(state) = self.state.as_ref().filter(|s| s.epoch == epochs.highest()) else {
+            return false;
+        };
+        self.stored.is_trusted &= self.stored.log_id == Some(state.log_id);
+        (self.stored.log_id, self.epochs) = (Some(state.log_id), epochs);
+        true
+    }
+
+    /// Must be called, and [`Self::stored`] saved, before a cut that may remove confirmed messages.
+    pub fn distrust(&mut self) {
+        self.stored.is_trusted = false;
+    }
+
+    fn follows(&self, epoch: u64) -> bool {
+        let is_current = |state: &GroupState| state.epoch == epoch && state.master != self.id();
+        self.state().is_some_and(is_current)
+    }
+
+    /// Notes a heartbeat of the master of this epoch. Returns whether the slave may confirm it,
+    /// which extends the master's lease.
+    pub fn master_heard(&mut self, epoch: u64, now: Duration) -> bool {
+        if self.follows(epoch) {
+            (self.report.activity, self.master_heard_at) = (MemberActivity::Following, now);
+        }
+        self.follows(epoch) && !self.has_reported_loss
+    }
+
+    /// Notes the master's confirm mark on the current connection, and the end of this log.
+    pub fn master_confirmed(&mut self, epoch: u64, confirm: u64, end: u64) {
+        let is_caught_up = end >= confirm.max(self.epochs.last_start());
+        self.stored.is_trusted |= is_caught_up && self.follows(epoch);
+    }
+
+    /// Notes that a connection to the master has ended or failed.
+    pub fn master_disconnected(&mut self, epoch: u64, is_refused: bool) {
+        if self.follows(epoch) {
+            self.report.activity = if is_refused {
+                MemberActivity::MasterRefused
+            } else {
+                MemberActivity::Waiting
+            };
+        }
+    }
+}
