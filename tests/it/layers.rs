@@ -17,7 +17,10 @@ const ALLOWED: &[(&str, &str)] = &[
     ("controller", "protocol"),
     ("remoting", "config memory protocol"),
     ("admin", "config protocol remoting"),
-    ("namesrv", "broker-raft config controller memory protocol remoting"),
+    (
+        "namesrv",
+        "broker-raft config controller memory protocol remoting",
+    ),
     ("grpc", "memory"),
     ("store", ""),
     ("broker-raft", ""),

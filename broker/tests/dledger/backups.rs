@@ -11,7 +11,8 @@ use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use rustix::process::Signal;
 
 use crate::common::load::{AcknowledgedMessages, LoadGenerator, TOPIC};
-use crate::group::{DLedgerCluster, TestMember};
+use crate::group::DLedgerCluster;
+use crate::member::TestMember;
 
 const GROUP: &str = "billing";
 

@@ -18,6 +18,8 @@ mod group;
 mod history;
 mod leaders;
 mod lost;
+#[path = "../common/member.rs"]
+mod member;
 mod members;
 mod metadata;
 mod old_namesrv;

@@ -14,7 +14,8 @@ use remoting::client::RemotingClient;
 use rustix::process::Signal;
 
 use crate::common::load::{AcknowledgedMessages, CALL_LIMIT, TOPIC, message, place};
-use crate::group::{DLedgerCluster, SENDERS, TestMember};
+use crate::group::{DLedgerCluster, SENDERS};
+use crate::member::TestMember;
 
 /// Number of different names in the changes.
 const NAMES: u64 = 6;

@@ -253,17 +253,6 @@ impl World {
         for process in self.processes.iter_mut().flatten() {
             process.heartbeat = None;
         }
-        // An epoch that no member has heard of can be used again.
-        self.masters.retain(|epoch, _| {
-            let seen = self
-                .processes
-                .iter()
-                .flatten()
-                .filter_map(|p| p.member.state());
-            (seen.map(|state| state.epoch))
-                .chain(self.volumes.iter().map(|volume| volume.epochs.highest()))
-                .any(|known| known >= *epoch)
-        });
     }
 
     pub(crate) fn heal(&mut self) {
@@ -295,8 +284,13 @@ impl World {
     fn commit(&mut self, change: GroupChange) {
         let before = self.table.get(GROUP).map(|state| state.epoch);
         assert!(self.table.apply(change));
-        let election = self.state().election.reason;
-        if before == Some(self.state().epoch) || election.is_clean() {
+        let (election, epoch) = (self.state().election.reason, self.state().epoch);
+        if before.is_none() {
+            // An epoch of which nothing is left can be used again.
+            assert!(self.volumes.iter().all(|v| v.epochs.highest() < epoch));
+            self.masters.retain(|former, _| *former < epoch);
+        }
+        if before == Some(epoch) || election.is_clean() {
             return;
         }
         // Only what no volume has any more may be lost, unless a person has accepted more.

@@ -1,0 +1,122 @@
+//! The master fails under load.
+
+use std::fs;
+use std::sync::Arc;
+
+use harness::eventually;
+use protocol::controller::ElectionReason;
+use rustix::process::Signal;
+
+use crate::common::load::{AcknowledgedMessages, LoadGenerator, read_all};
+use crate::filling_disk::FillingDisk;
+use crate::group::{ASYNC, FailoverGroup, GROUP, PREFERRED, REQUIRED};
+
+/// Messages between two faults; together they fill several log files.
+const MESSAGES: u64 = 150;
+
+/// Fails the master in each way. `before` gets it before each fault.
+async fn fail_masters(
+    group: &mut FailoverGroup,
+    load: &LoadGenerator,
+    mut before: impl AsyncFnMut(&str),
+) {
+    for fault in ["kill", "freeze", "stop", "empty", "promote", "kill all"] {
+        load.acknowledged(MESSAGES).await;
+        let master = group.settled().await;
+        let others: Vec<_> = (0..group.members.len()).filter(|k| *k != master).collect();
+        before(&group.members[master].address).await;
+        load.longest_gap();
+        let member = &mut group.members[master];
+        match fault {
+            "kill" => member.kill(),
+            "freeze" => member.signal(Signal::STOP),
+            "stop" => {
+                member.signal(Signal::TERM);
+                member.wait();
+            }
+            "empty" => {
+                member.kill();
+                fs::remove_dir_all(&member.store).unwrap();
+                member.start();
+            }
+            "promote" => {
+                let promote = async || group.admin.promote(GROUP, None, false).await;
+                eventually("a switchover", promote).await;
+            }
+            _ => {
+                group.members.iter_mut().for_each(|member| member.kill());
+                group.start_all();
+            }
+        }
+        if matches!(fault, "kill" | "freeze" | "stop") {
+            let (next, _) = group.in_sync(&others).await;
+            group.known_as_master(next).await;
+        }
+        load.acknowledged(MESSAGES).await;
+        if fault == "freeze" {
+            group.members[master].signal(Signal::CONT);
+        }
+        println!("{fault}: longest gap {:?}", load.longest_gap());
+        group.start_all();
+    }
+}
+
+async fn loses_nothing(members: usize, config: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut group = FailoverGroup::start(dir.path(), members, config).await;
+    let load = group.load();
+    fail_masters(&mut group, &load, async |_| {}).await;
+    group.check(&load.stop().await).await;
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_synchronous_pair_loses_no_acknowledged_message() {
+    loses_nothing(2, PREFERRED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_members_that_require_two_copies_go_on_without_one() {
+    let config = format!("{REQUIRED}flushDiskType=SYNC_FLUSH\nhaSlaveAckAfterFlush=true\n");
+    loses_nothing(3, &config).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_asynchronous_pair_loses_no_message_that_consumers_could_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
+    let load = group.load();
+    let mut shown = AcknowledgedMessages::new();
+    fail_masters(&mut group, &load, async |master| {
+        let found = read_all(master).await;
+        shown.extend(found.into_iter().map(|(at, body)| (body, at)));
+    })
+    .await;
+    load.stop().await;
+    group.check(&shown).await;
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_whose_disk_is_full_hands_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut group = FailoverGroup::prepare(dir.path(), 2, PREFERRED).await;
+    let disks = [(); 2].map(|()| Arc::new(FillingDisk::default()));
+    for (member, disk) in group.members.iter_mut().zip(&disks) {
+        member.start_here(disk.clone()).await;
+    }
+    let load = group.load();
+    load.acknowledged(MESSAGES).await;
+    let full = group.settled().await;
+    disks[full].fill(91);
+    let status = eventually("the other member serves", async || {
+        Some(group.status(1 - full).await).filter(|status| status.is_master)
+    })
+    .await;
+    let election = status.state.unwrap().election;
+    assert_eq!(election.reason, ElectionReason::MasterResigned);
+    load.acknowledged(MESSAGES).await;
+    disks[full].fill(0);
+    group.check(&load.stop().await).await;
+    group.end().await;
+}

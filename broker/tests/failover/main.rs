@@ -1,0 +1,15 @@
+//! Groups in controller mode whose members are processes of their own, with a real controller.
+//! `crates/controller` simulates partitions and power cuts.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
+
+#[path = "../common/mod.rs"]
+mod common;
+mod faults;
+#[path = "../common/filling_disk.rs"]
+mod filling_disk;
+mod group;
+#[path = "../common/member.rs"]
+#[allow(dead_code, reason = "the dledger tests use the rest")]
+mod member;
+mod state;
