@@ -385,6 +385,11 @@ pub(super) async fn align(
 
 /// Cuts the log at this position, to copy the rest from the master again.
 async fn truncate_log(node: &HaContext, at: u64) -> Result<(), String> {
+    if node.failover().is_some_and(|f| !f.member().may_cut()) {
+        return Err(
+            "this log comes from a backup or from fixed roles, and has messages that the master lacks. It is kept: empty this member's volume to let it join".to_owned(),
+        );
+    }
     let end = node.broker.store.written();
     tracing::warn!(
         at,

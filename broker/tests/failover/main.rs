@@ -4,12 +4,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
 #[path = "../common/mod.rs"]
+#[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 mod faults;
 #[path = "../common/filling_disk.rs"]
 mod filling_disk;
 mod group;
 #[path = "../common/member.rs"]
-#[allow(dead_code, reason = "the dledger tests use the rest")]
+#[allow(dead_code, reason = "other tests use the rest")]
 mod member;
 mod state;

@@ -151,12 +151,13 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
             };
             fs::write(&member.conf, confs[k].clone() + fixed).unwrap();
         }
-        // With fixed roles only the master runs, so the next election must find the longer log.
+        group.start_all();
         let master = if is_elected {
-            group.start_all();
             group.settled().await
         } else {
-            group.members[1].start();
+            // The next election must find the longer log.
+            group.members[0].signal(Signal::TERM);
+            group.members[0].wait();
             assert!(!group.members[1].store.join("epochFileCheckpoint").exists());
             group.known_as_master(1).await;
             1

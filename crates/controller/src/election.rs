@@ -487,10 +487,9 @@ impl<'a> GroupView<'a> {
         } else {
             report.last_epoch
         };
-        let has_same_log = self.stored.is_some_and(|r| report.log_id == Some(r.log_id));
         let has_data = report.end > 0 || is_leading;
         let position = (epoch, is_leading, report.end);
-        (has_data, has_same_log, position, Reverse(report.id))
+        (has_data, position, Reverse(report.id))
     }
 
     /// How many members must still report before logs can be compared.
@@ -505,11 +504,18 @@ impl<'a> GroupView<'a> {
         }
     }
 
+    /// Whether members have logs of different origin, whose epochs and lengths cannot be compared.
+    fn has_several_logs(&self) -> bool {
+        let with_data = self.alive().filter(|report| report.end > 0);
+        let ids: BTreeSet<_> = with_data.map(|report| report.log_id).collect();
+        ids.len() > 1
+    }
+
     /// The member that must be elected now.
     fn winner(&self) -> Option<(&'a MemberReport, ElectionReason)> {
         let longest_log = |reason| {
             let best = self.alive().max_by_key(|report| self.log_rank(report))?;
-            (self.missing_members() == 0).then_some((best, reason))
+            (self.missing_members() == 0 && !self.has_several_logs()).then_some((best, reason))
         };
         let Some(row) = self.row() else {
             return longest_log(ElectionReason::Created);
@@ -614,6 +620,11 @@ impl<'a> GroupView<'a> {
     fn problem(&self) -> Option<String> {
         let (name, missing) = (self.name, self.missing_members());
         let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
+        if self.has_several_logs() && self.row().is_none_or(|row| self.vacancy(row).is_some()) {
+            return Some(format!(
+                "the members have logs of different origin, for example from a backup or from fixed roles: choose one with `rocketctl promote {name} --to MEMBER --accept-loss`"
+            ));
+        }
         let Some(row) = self.row() else {
             return Some(format!(
                 "the first election needs all members, and {missing} have not reported: start them, {remedy}"

@@ -273,6 +273,13 @@ impl GroupMember {
         true
     }
 
+    /// Whether messages that the master lacks may be cut off. In a log from elsewhere they may be
+    /// acknowledged ones, unless the election has compared it with the master's.
+    pub fn may_cut(&self) -> bool {
+        let was_compared = |state: &GroupState| !state.election.reason.is_clean();
+        self.stored.log_id.is_some() || self.state().is_some_and(was_compared)
+    }
+
     /// Must be called, and [`Self::stored`] saved, before a cut that may remove confirmed messages.
     pub fn distrust(&mut self) {
         self.stored.is_trusted = false;

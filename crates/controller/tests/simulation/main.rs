@@ -257,3 +257,18 @@ fn a_restored_group_has_a_new_log_and_refuses_an_old_member() {
     let member = &world.processes[master].as_ref().unwrap().member;
     assert!(member.problem().unwrap().contains("restored"));
 }
+
+#[test]
+fn a_person_chooses_between_logs_of_different_origin() {
+    let (mut world, master, slave) = settled(PREFERRED);
+    world.kill(slave);
+    world.run(SECOND);
+    // The master has run with a fixed role, and has acknowledged messages that belong to no epoch.
+    world.replace_volume(master, Volume::restored(&world.volumes[master].log));
+    world.heal();
+    world.run(5 * SECOND);
+    assert_eq!(world.master(), None);
+    assert!(world.problem().unwrap().contains("different origin"));
+    world.promote(master, true).unwrap();
+    assert_eq!(world.settle(), master);
+}
