@@ -47,6 +47,9 @@ enum Command {
     },
     /// Convert manifests of apache/rocketmq-operator, or StatefulSets, to a RocketCluster
     Convert(ConvertArgs),
+    /// Convert the store of a stopped DLedger group of Apache RocketMQ
+    #[command(subcommand)]
+    Store(crate::store::StoreCommand),
     /// Send messages
     Send(SendArgs),
     /// Print messages as they arrive
@@ -110,7 +113,7 @@ impl Command {
             (Self::Up(_) | Self::Down(_) | Self::Logs(_), "namesrv") => {
                 Some("it works only with clusters that run on this computer")
             }
-            (Self::Convert(_), _) => Some("it reads only files"),
+            (Self::Convert(_) | Self::Store(_), _) => Some("it reads only files"),
             #[cfg(target_os = "linux")]
             (Self::Bench(_), "namesrv") => Some("give the broker with --broker"),
             _ => None,
@@ -230,6 +233,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             commands::logs(&global.data_root()?, &args)
         }
         Command::Convert(args) => crate::convert::run(&args),
+        Command::Store(command) => crate::store::run(&command),
         Command::Send(args) => block_on(crate::message::send(&global.name_servers()?, &args)),
         Command::Consume(args) => block_on(crate::message::consume(&global.name_servers()?, &args)),
         Command::Topic(command) => block_on(admin::topic::run(&global.name_servers()?, command)),

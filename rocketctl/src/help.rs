@@ -14,7 +14,10 @@ const GROUPS: [(&str, &str); 5] = [
         "Programs of Apache RocketMQ",
         "mqadmin mqnamesrv mqbroker mqshutdown",
     ),
-    ("Other commands", "kubectl-rocket convert bench completion"),
+    (
+        "Other commands",
+        "kubectl-rocket convert store bench completion",
+    ),
 ];
 
 /// The help of a command shows the examples that begin with it.
@@ -48,6 +51,8 @@ pub(crate) const EXAMPLES: &[&str] = &[
     "backup restore --from s3://backups/broker-a --to ~/restored",
     "console -n namesrv:9876 --allow-changes",
     "convert -f rocketmq.yaml > cluster.yaml",
+    "store inspect-dledger -c conf/broker.conf",
+    "store convert-dledger -c conf/broker.conf --to ~/store.new --other n1=3:1207 --other n2=3:1190",
     "completion bash > ~/.local/share/bash-completion/completions/rocketctl",
     "completion fish > ~/.config/fish/completions/rocketctl.fish",
 ];

@@ -5,7 +5,8 @@
 //! `local` runs a RocketCluster on this computer, `admin` sends administrative requests, `mqadmin`
 //! has the commands of upstream's tool, `message` sends and consumes, `bench` measures, `console`
 //! serves web pages, `kubernetes` is the kubectl plugin, and `convert` reads the objects of other
-//! operators. `backup` saves and restores the store of a broker.
+//! operators. `backup` saves and restores the store of a broker, and `store` converts that of a
+//! Java DLedger group.
 
 #[macro_use]
 mod output;
@@ -28,6 +29,7 @@ mod message;
 mod mqadmin;
 mod servers;
 mod state;
+mod store;
 mod time_args;
 
 pub use backup::backup_metrics;

@@ -6,6 +6,8 @@
 mod commands;
 #[path = "it/containers.rs"]
 mod containers;
+#[path = "it/store.rs"]
+mod store;
 #[path = "it/tls.rs"]
 mod tls;
 

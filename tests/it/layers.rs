@@ -46,7 +46,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("console", "admin config protocol remoting"),
     (
         "rocketctl",
-        "admin backup bench broker config console namesrv operator-core operator-executor protocol remoting",
+        "admin backup bench broker config console namesrv operator-core operator-executor protocol remoting store",
     ),
 ];
 

@@ -36,6 +36,7 @@ mod consume_queue;
 mod error;
 mod fs;
 mod index;
+mod java_dledger;
 mod log_files;
 mod put;
 mod recovery;
@@ -57,6 +58,7 @@ pub use fs::disk::{Disk, DiskUsage, RealDisk};
 pub use fs::platform::memory_bytes;
 pub use fs::private_dir::ensure_private_dir;
 pub use fs::slot_file::{DoubleBufferedFile, replace_file};
+pub use java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
 pub use log_files::{
     CommitLogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, truncate_log,
 };

@@ -240,7 +240,7 @@ pub type MessageArrivalListener = Box<dyn Fn(&[MessageArrival]) + Send + Sync>;
 pub type CommitLogDeletionPredicate = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
 
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
-struct StoreDirLock(#[expect(dead_code, reason = "the open file keeps the lock")] File);
+pub(crate) struct StoreDirLock(#[expect(dead_code, reason = "the open file keeps the lock")] File);
 
 /// The commit log with its consume queues and index; upstream's `DefaultMessageStore`.
 pub struct MessageStore {
@@ -1029,7 +1029,7 @@ fn abort_file(config: &StoreConfig) -> PathBuf {
     config.root.join("abort")
 }
 
-fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
+pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
     use rustix::fs::FlockOperation::NonBlockingLockExclusive;
     let path = root.join("lock");
     let mut file = OpenOptions::new()

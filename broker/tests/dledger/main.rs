@@ -8,6 +8,7 @@ mod backups;
 mod common;
 mod compacted;
 mod consumers;
+mod converted;
 mod disks;
 mod files;
 #[path = "../common/filling_disk.rs"]

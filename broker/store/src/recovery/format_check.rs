@@ -1,13 +1,55 @@
 //! Refuses stores of kinds that this broker does not support, with an error that says what to do.
 
+use std::fs::File;
 use std::path::Path;
 use std::{fs, io};
 
-use crate::commit_log::segment::numbered_files;
+use crate::commit_log::segment::{file_name, numbered_files};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
+use crate::fs::disk::read_full_at;
 
-pub(crate) fn check_supported_format(root: &Path) -> Result<(), StoreError> {
+/// This file in a store says that a conversion has not finished writing it.
+pub(crate) const CONVERTING: &str = "converting";
+/// The first four bytes of an entry of the library DLedger (`DLedgerMmapFileStore.MAGIC_1`).
+pub(crate) const JAVA_ENTRY_MAGIC: i32 = 1;
+
+pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreError> {
+    let root = &config.root;
+    if root.join(CONVERTING).exists() {
+        return Err(StoreError::Unsupported(format!(
+            "the conversion into {} has not finished: run `rocketctl store convert-dledger` again",
+            root.display()
+        )));
+    }
+    check_supported_tables(root)?;
+    let java_log = |dir: &Path| {
+        StoreError::Unsupported(format!(
+            "{} is the log of a DLedger group of the Java broker: convert one member with `rocketctl store convert-dledger`, \
+             and start the others on empty directories (docs/migration.md)",
+            dir.display()
+        ))
+    };
+    for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
+        let entry = entry.map_err(|e| StoreError::io("list", root, e))?;
+        let is_member = entry.file_name().to_string_lossy().starts_with("dledger-");
+        if is_member && has_entries(&entry.path().join("data"))? {
+            return Err(java_log(&entry.path()));
+        }
+    }
+    // With storePathDLedgerCommitLog, both brokers have their files in the same directory.
+    let log = config.commit_log_dir();
+    let files = numbered_files(&log).map_err(|e| StoreError::io("list", &log, e))?;
+    if let Some(first) = files.first().filter(|_| config.frames.is_some())
+        && begins_java_entry(&log.join(file_name(*first)))?
+    {
+        return Err(java_log(&log));
+    }
+    Ok(())
+}
+
+/// The part of the check that concerns queues and metadata.
+pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
     let rocksdb = [
         "consumequeue_r",
         "consumequeue/CURRENT",
@@ -45,22 +87,16 @@ pub(crate) fn check_supported_format(root: &Path) -> Result<(), StoreError> {
             compacted.display()
         )));
     }
-    for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
-        let entry = entry.map_err(|e| StoreError::io("list", root, e))?;
-        if entry
-            .file_name()
-            .to_str()
-            .is_some_and(|n| n.starts_with("dledger-"))
-            && has_entries(&entry.path().join("data"))?
-        {
-            return Err(StoreError::Unsupported(format!(
-                "{} is the log of a DLedger group of the Java broker, which this broker does not read: \
-                 set up a second cluster and let the consumers drain this one",
-                entry.path().display()
-            )));
-        }
-    }
     Ok(())
+}
+
+/// Whether this file of a log begins with an entry of the library DLedger.
+pub(crate) fn begins_java_entry(path: &Path) -> Result<bool, StoreError> {
+    let mut magic = [0; 4];
+    File::open(path)
+        .and_then(|file| read_full_at(&file, &mut magic, 0))
+        .map_err(|e| StoreError::io("read", path, e))?;
+    Ok(i32::from_be_bytes(magic) == JAVA_ENTRY_MAGIC)
 }
 
 /// Refuses a directory that was used with the other value of `enableDLegerCommitLog`. The two modes
@@ -148,7 +184,7 @@ mod tests {
             let path = dir.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, b"MANIFEST-000005").unwrap();
-            let Err(StoreError::Unsupported(text)) = check_supported_format(dir.path()) else {
+            let Err(StoreError::Unsupported(text)) = check_supported_tables(dir.path()) else {
                 panic!("{file} is not refused");
             };
             assert!(text.contains(sentence), "{text}");

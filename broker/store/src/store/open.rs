@@ -48,7 +48,7 @@ impl RecoveredStore {
         let root = config.root.clone();
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let root_lock = lock(&root)?;
-        format_check::check_supported_format(&root)?;
+        format_check::check_supported_format(config)?;
         format_check::check_dledger_mode(config)?;
         let (flush_mark, noted) = FlushMarkFile::open(&root)?;
         let failed = noted.is_some_and(|noted| noted.failed);

@@ -22,7 +22,7 @@ fn unpack(name: &str, to: &Path) -> (PathBuf, Value) {
 }
 
 /// Unpacks an archive and returns the directory that contains the archives.
-fn extract(name: &str, to: &Path) -> PathBuf {
+pub(crate) fn extract(name: &str, to: &Path) -> PathBuf {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let compressed = std::fs::read(fixtures.join(format!("{name}.tar.xz"))).unwrap();
     let mut archive = Vec::new();
@@ -31,7 +31,7 @@ fn extract(name: &str, to: &Path) -> PathBuf {
     fixtures
 }
 
-fn config(root: &Path) -> StoreConfig {
+pub(crate) fn config(root: &Path) -> StoreConfig {
     let mut config = small(root);
     config.max_hash_slot_num = 500;
     config.max_index_num = 2000;

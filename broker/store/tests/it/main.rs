@@ -9,6 +9,7 @@ mod faults;
 mod fixtures;
 mod frames;
 mod group_model;
+mod java_dledger;
 mod logs;
 mod many;
 mod missing;

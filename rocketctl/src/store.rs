@@ -1,0 +1,250 @@
+//! `rocketctl store`: finds the member of a stopped Java DLedger group that has every acknowledged
+//! message, and converts its store (`docs/migration.md`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use config::properties::Properties;
+use store::{Disk as _, JavaDLedgerPaths, JavaDLedgerStore, RealDisk};
+
+/// The default of `diskMaxUsedSpaceRatio`. On a fuller disk, a broker begins to delete files.
+const DISK_WARNING_PERCENT: u64 = 75;
+/// Stands for the position of a member whose store cannot be read any more.
+const LOST: &str = "lost";
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum StoreCommand {
+    /// Print where the log of a stopped member ends, as MEMBER=TERM:INDEX
+    InspectDledger(BrokerConfigArgs),
+    /// Write a converted copy of the member with the highest term and, within that, the highest
+    /// index. The Java store is not changed
+    ConvertDledger(ConvertDledgerArgs),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct BrokerConfigArgs {
+    /// The configuration file of the Java broker
+    #[arg(short = 'c', long = "config", value_name = "FILE")]
+    config: PathBuf,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ConvertDledgerArgs {
+    #[command(flatten)]
+    broker: BrokerConfigArgs,
+    /// An empty directory for the new store, or that of an interrupted conversion
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    /// What inspect-dledger has printed for another member, or MEMBER=lost; once for each
+    #[arg(long = "other", value_name = "MEMBER=TERM:INDEX")]
+    others: Vec<MemberLogEnd>,
+    /// Convert although messages would be left out. Without it, the error lists them
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+/// Where the log of a member ends.
+#[derive(Clone, Debug)]
+struct MemberLogEnd {
+    member: String,
+    /// Term and index; `None` if the store is lost.
+    last_entry: Option<(u64, u64)>,
+}
+
+impl FromStr for MemberLogEnd {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || {
+            let (member, end) = text.split_once('=')?;
+            let last_entry = match end.split_once(':') {
+                Some((term, index)) => Some((term.parse().ok()?, index.parse().ok()?)),
+                None if end == LOST => None,
+                None => return None,
+            };
+            let member = member.to_owned();
+            Some(Self { member, last_entry })
+        };
+        parse().ok_or("expected MEMBER=TERM:INDEX or MEMBER=lost, for example n1=3:1207")
+    }
+}
+
+impl fmt::Display for MemberLogEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.last_entry {
+            Some((term, index)) => write!(f, "{}={term}:{index}", self.member),
+            None => write!(f, "{}={LOST}", self.member),
+        }
+    }
+}
+
+/// A stopped member, as its configuration file describes it.
+struct JavaMember {
+    store: JavaDLedgerStore,
+    end: MemberLogEnd,
+    /// The ids of all members of its group.
+    group: BTreeSet<String>,
+}
+
+impl JavaMember {
+    /// The file is read without our table of keys, because it may have values that only the Java
+    /// broker supports.
+    fn open(file: &Path) -> Result<Self> {
+        let about = || file.display().to_string();
+        let bytes = std::fs::read(file).with_context(about)?;
+        let properties = Properties::parse(&bytes).with_context(about)?;
+        let value = |key| properties.get(key).filter(|value| !value.is_empty());
+        let required = |key| {
+            value(key)
+                .with_context(|| format!("{} has no {key}: it is not a DLedger member", about()))
+        };
+        let member = required("dLegerSelfId")?;
+        let group = required("dLegerPeers")?
+            .split(';')
+            .filter_map(|peer| Some(peer.split_once('-')?.0.trim().to_owned()))
+            .collect();
+        let default_root = config::broker::default_store_path(std::env::var("HOME").ok());
+        let root = value("storePathRootDir").unwrap_or(&default_root);
+        let mut paths = JavaDLedgerPaths::new(Path::new(root), member);
+        let dirs =
+            |list: &str| -> Vec<PathBuf> { list.split(',').map(|dir| dir.trim().into()).collect() };
+        if let Some(list) = value("storePathDLedgerCommitLog") {
+            paths.data = dirs(list);
+            // The library uses these only together with several directories.
+            if let (Some(more), 2..) = (value("readOnlyCommitLogStorePaths"), paths.data.len()) {
+                paths.data.extend(dirs(more));
+            }
+        }
+        if let Some(dir) = value("storePathCommitLog") {
+            paths.plain_log = dir.into();
+        }
+        let store = JavaDLedgerStore::open(paths)?;
+        let last = store.last_entry();
+        let end = MemberLogEnd {
+            member: member.to_owned(),
+            last_entry: Some((last.term, last.index)),
+        };
+        Ok(Self { store, end, group })
+    }
+}
+
+pub(crate) fn run(command: &StoreCommand) -> Result<()> {
+    match command {
+        StoreCommand::InspectDledger(args) => {
+            let member = JavaMember::open(&args.config)?;
+            for loss in member.store.losses()? {
+                eprintln!("warning: {loss}");
+            }
+            say!("{}", member.end);
+            Ok(())
+        }
+        StoreCommand::ConvertDledger(args) => convert(args),
+    }
+}
+
+fn convert(args: &ConvertDledgerArgs) -> Result<()> {
+    let JavaMember { store, end, group } = JavaMember::open(&args.broker.config)?;
+    let mut losses = store.losses()?;
+    losses.extend(check_most_recent(&end, &group, &args.others)?);
+    ensure!(
+        losses.is_empty() || args.accept_loss,
+        "{}. To convert without these messages, add --accept-loss",
+        losses.join("; ")
+    );
+    let mut shown = 0;
+    store.convert(&args.to, &RealDisk, &mut |done, total| {
+        let percent = done * 100 / total;
+        if std::mem::replace(&mut shown, percent) != percent {
+            eprintln!("{percent} % of the log");
+        }
+    })?;
+    say!(
+        "{} is the store of member {}. Start it there, and the other members on empty directories.",
+        args.to.display(),
+        end.member
+    );
+    let disk = RealDisk.usage(&args.to);
+    if disk.total.saturating_sub(disk.free) > disk.total / 100 * DISK_WARNING_PERCENT {
+        eprintln!(
+            "warning: its disk is more than {DISK_WARNING_PERCENT} % full. Make room first, because a broker deletes its oldest messages when the disk gets full"
+        );
+    }
+    Ok(())
+}
+
+/// Refuses a member that is behind another one. Returns a sentence if too few members are left to
+/// know that it has every acknowledged message.
+fn check_most_recent(
+    own: &MemberLogEnd,
+    group: &BTreeSet<String>,
+    others: &[MemberLogEnd],
+) -> Result<Option<String>> {
+    let mut ends = BTreeMap::from([(&own.member, own.last_entry)]);
+    for other in others {
+        ensure!(
+            group.contains(&other.member),
+            "--other {other}: dLegerPeers has no such member"
+        );
+        let before = ends.insert(&other.member, other.last_entry);
+        ensure!(
+            before.is_none_or(|before| before == other.last_entry),
+            "--other {other}: the log of this member ends elsewhere"
+        );
+    }
+    if let Some(missing) = group.iter().find(|member| !ends.contains_key(member)) {
+        bail!(
+            "only the member with the most recent log may be converted: run `rocketctl store inspect-dledger` on {missing}, \
+             and give its output with --other (or --other {missing}={LOST} if its store is gone)"
+        );
+    }
+    let best = others.iter().max_by_key(|other| other.last_entry);
+    if let Some(best) = best.filter(|best| best.last_entry > own.last_entry) {
+        bail!(
+            "{own} is behind {best}: convert {} instead of this member",
+            best.member
+        );
+    }
+    // An empty log may be a new volume, which has forgotten what it acknowledged.
+    let known = ends.values().filter(|end| **end > Some((0, 0))).count();
+    Ok((known <= group.len() / 2).then(|| {
+        format!(
+            "only {known} of {} members have a log, so the others may have had more messages",
+            group.len()
+        )
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_most_recent_of_a_majority_is_converted() {
+        let group = ["n0", "n1", "n2"].map(str::to_owned).into();
+        let own = "n0=3:100".parse().unwrap();
+        for (others, expected) in [
+            ("n1=3:100 n2=3:99", "converted"),
+            ("n0=3:100 n1=3:100 n2=2:500", "converted"),
+            ("n1=lost n2=3:7", "converted"),
+            ("n1=3:101 n2=4:2", "convert n2 instead"),
+            ("n1=3:101 n2=lost", "convert n1 instead"),
+            ("n1=3:100", "inspect-dledger` on n2"),
+            ("n1=3:100 n1=3:100", "inspect-dledger` on n2"),
+            ("n1=3:100 n3=3:100", "no such member"),
+            ("n0=9:9 n1=3:1 n2=3:1", "ends elsewhere"),
+            ("n1=lost n2=lost", "only 1 of 3"),
+            ("n1=lost n2=0:0", "only 1 of 3"),
+        ] {
+            let ends: Vec<MemberLogEnd> = others.split(' ').map(|o| o.parse().unwrap()).collect();
+            let outcome = match check_most_recent(&own, &group, &ends) {
+                Ok(loss) => loss.unwrap_or("converted".to_owned()),
+                Err(error) => error.to_string(),
+            };
+            assert!(outcome.contains(expected), "{others}: {outcome}");
+        }
+    }
+}
