@@ -15,7 +15,7 @@ use crate::group::{ASYNC, FailoverGroup, GROUP, PREFERRED, REQUIRED};
 const MESSAGES: u64 = 150;
 
 /// Fails the master in each way. `before` gets it before each fault.
-async fn fail_masters(
+pub(crate) async fn fail_masters(
     group: &mut FailoverGroup,
     load: &LoadGenerator,
     mut before: impl AsyncFnMut(&str),
@@ -61,24 +61,15 @@ async fn fail_masters(
     }
 }
 
-async fn loses_nothing(members: usize, config: &str) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_members_that_require_two_copies_go_on_without_one() {
     let dir = tempfile::tempdir().unwrap();
-    let mut group = FailoverGroup::start(dir.path(), members, config).await;
+    let config = format!("{REQUIRED}flushDiskType=SYNC_FLUSH\nhaSlaveAckAfterFlush=true\n");
+    let mut group = FailoverGroup::start(dir.path(), 3, &config).await;
     let load = group.load();
     fail_masters(&mut group, &load, async |_| {}).await;
     group.check(&load.stop().await).await;
     group.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_synchronous_pair_loses_no_acknowledged_message() {
-    loses_nothing(2, PREFERRED).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_that_require_two_copies_go_on_without_one() {
-    let config = format!("{REQUIRED}flushDiskType=SYNC_FLUSH\nhaSlaveAckAfterFlush=true\n");
-    loses_nothing(3, &config).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -49,7 +49,7 @@ impl FailoverGroup {
             let name = format!("member-{k}");
             let (conf, store) = (dir.join(format!("{name}.conf")), dir.join(&name));
             let text = format!(
-                "brokerName={GROUP}\nbrokerClusterName=test\nnamesrvAddr={}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={}\nhttpPort=0\nstorePathRootDir={}\nmappedFileSizeCommitLog=131072\nshutdownDrainMs=200\nslaveReadEnable=true\nenableControllerMode=true\ncontrollerAddr={controller}\ntotalReplicas={members}\nbrokerId={}\n{more}",
+                "brokerName={GROUP}\nbrokerClusterName=test\nnamesrvAddr={}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={}\nhttpPort=0\nstorePathRootDir={}\nmappedFileSizeCommitLog=131072\nmaxHashSlotNum=1000\nmaxIndexNum=100000\nshutdownDrainMs=200\nslaveReadEnable=true\nenableControllerMode=true\ncontrollerAddr={controller}\ntotalReplicas={members}\nbrokerId={}\n{more}",
                 names.address(),
                 ports[k],
                 store.display(),

@@ -7,6 +7,7 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 mod faults;
+mod features;
 #[path = "../common/filling_disk.rs"]
 mod filling_disk;
 mod group;
