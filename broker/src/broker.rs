@@ -216,15 +216,21 @@ impl Broker {
             ReplicatedMetadata::new(Arc::clone(&store), files, prepared.tables)
         });
         let opened = Arc::clone(&store);
-        let built = build(
-            settings,
-            (tls, acl),
-            clock,
-            store,
-            tables.clone(),
-            listen_address,
-            replication.port(),
-        );
+        let recorded = ha::MemberFiles::new(&settings).record_power_loss(&store);
+        let built = recorded
+            .map_err(BrokerStartError::MemberFiles)
+            .and_then(|()| {
+                let (access, ha_port) = ((tls, acl), replication.port());
+                build(
+                    settings,
+                    access,
+                    clock,
+                    store,
+                    tables.clone(),
+                    listen_address,
+                    ha_port,
+                )
+            });
         let built = built.and_then(|(state, registration)| {
             let failover = ha::Failover::prepare(&state).map_err(BrokerStartError::MemberFiles)?;
             Ok((state, registration, failover))
@@ -740,7 +746,8 @@ pub(crate) fn build(
     });
     let config = node.config();
     let writer = SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
-    let acks = PendingSendAckTable::new(writer, Arc::clone(&node.metrics));
+    let acks = PendingSendAckTable::new(writer, Arc::clone(&node.metrics))
+        .with_elections(config.enable_controller_mode);
     let metadata = BrokerMetadata {
         topics,
         groups: Arc::new(groups),

@@ -326,6 +326,8 @@ pub struct PendingSendAckTable {
     written: WatermarkWaiters<QueuedSendAck>,
     /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
     replicates: AtomicBool,
+    /// Code and remark for a send whose slaves have not answered in time.
+    not_replicated: (i32, &'static str),
     bytes: AtomicI64,
     era: AtomicU64,
     writer: ArcSwap<SendResponseEncoder>,
@@ -342,11 +344,22 @@ impl PendingSendAckTable {
             flushed_replicated: WatermarkWaiters::default(),
             written: WatermarkWaiters::default(),
             replicates: AtomicBool::new(false),
+            not_replicated: (response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED),
             bytes: AtomicI64::new(0),
             era: AtomicU64::new(0),
             writer: ArcSwap::from_pointee(writer),
             metrics,
         }
+    }
+
+    /// An elected master may have been replaced, and its messages may then be cut off. It must not
+    /// answer FLUSH_SLAVE_TIMEOUT, which clients take for "stored".
+    #[must_use]
+    pub fn with_elections(mut self, is_elected: bool) -> Self {
+        if is_elected {
+            self.not_replicated = (response_code::SYSTEM_ERROR, COMMIT_UNKNOWN_REMARK);
+        }
+        self
     }
 
     /// The current writer of responses.
@@ -500,10 +513,7 @@ impl PendingSendAckTable {
             let done = self.take(level, |w| {
                 w.answer.started <= before && w.answer.end > replicated
             });
-            self.give(
-                done,
-                Some((response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED)),
-            );
+            self.give(done, Some(self.not_replicated));
         }
     }
 
@@ -512,10 +522,7 @@ impl PendingSendAckTable {
     pub fn give_up_replicated(&self) {
         for level in SendAckLevel::REPLICATED {
             let done = self.take(level, |_| true);
-            self.give(
-                done,
-                Some((response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED)),
-            );
+            self.give(done, Some(self.not_replicated));
         }
     }
 

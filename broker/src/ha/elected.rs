@@ -28,8 +28,6 @@ use super::{HaContext, slave};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the checks during this wait, and during that for the first slaves of an epoch.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Pause before a member resigns that cannot begin its epoch. It may be elected again at once.
-const RESIGN_PAUSE: Duration = Duration::from_secs(1);
 /// Limit of the wait for the sync of the log.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// First pause before the next attempt to reach the master; it doubles up to the last.
@@ -91,9 +89,8 @@ impl AssignmentTask<'_> {
         let wants_successor = || failover.member().successor().is_some();
         if let Err(reason) = self.begin_epoch(epoch).await {
             tracing::warn!(epoch, reason, "cannot begin to serve as master");
-            self.unless_reassigned(sleep(RESIGN_PAUSE)).await?;
-            failover.resign(epoch);
-            return Some(());
+            // The member resigns after its timeout.
+            return self.unless_reassigned(std::future::pending()).await;
         }
         // Like the first entry of a Raft leader: what this log has must be confirmed before it is
         // shown, and be in its queues before the next message gets an offset.
@@ -211,15 +208,17 @@ impl AssignmentTask<'_> {
         let (mut retry, mut since) = (FIRST_RETRY, Instant::now());
         let mut outage = LogThrottle::default();
         loop {
+            let (had, begun) = (node.broker.store.appended(), Instant::now());
             let ended = self.follow_once(epoch, master).await;
-            let was_connected = link.status().connected;
+            let has_worked = link.status().connected
+                && (node.broker.store.appended() > had || begun.elapsed() > LAST_RETRY);
             let Some(Err(error)) = ended else {
                 link.set_disconnected("the epoch has ended".to_owned());
                 return None;
             };
             let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
             let reason = error.to_string();
-            if was_connected {
+            if has_worked {
                 tracing::info!(epoch, reason, "the connection to the master has ended");
                 (retry, since, outage) = (FIRST_RETRY, Instant::now(), LogThrottle::default());
             } else if since.elapsed() > QUIET_OUTAGE
@@ -280,6 +279,9 @@ impl AssignmentTask<'_> {
         let (node, failover) = (self.node, self.failover);
         let broker = &node.broker;
         slave::check_identity(node, address, info)?;
+        let priority = store::DiskReservePriority::Essential;
+        let has_room = broker.store.check_writable(priority, || 0);
+        has_room.map_err(|reason| reason.to_string())?;
         slave::wait_persisted(node).await?;
         broker.store.hold_confirm();
         self.with_store(MessageStore::follow_log).await?;

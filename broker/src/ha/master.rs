@@ -326,7 +326,10 @@ impl<'a> HaConnection<'a> {
     fn add_replica(&mut self, position: u64) -> &Arc<SlaveReplica> {
         let broker = &self.node.broker;
         let now_ms = broker.node.clock.now_ms();
-        let replica = Arc::new(SlaveReplica::new(self.peer, position, now_ms));
+        let replica = Arc::new(SlaveReplica {
+            member: self.member.map(|(_, connection)| connection.member),
+            ..SlaveReplica::new(self.peer, position, now_ms)
+        });
         replica.sent.store(self.next, Ordering::Relaxed);
         broker.replicas.add(Arc::clone(&replica));
         let end = broker.store.written();

@@ -8,8 +8,6 @@ use broker_core::node::role::ReplicaRole;
 use broker_core::replication::replicas::SlaveReplica;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
-use super::InSyncPolicy;
-
 /// Writes the replication metrics of a master or a slave.
 pub(crate) fn write_metrics(page: &mut MetricsPage, broker: &BrokerState) {
     if let Some(status) = super::member_status(broker) {
@@ -29,7 +27,6 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     );
     let replicas = broker.replicas.list();
     let written = broker.store.written();
-    let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap;
     page.gauge("rocketmq_ha_slaves", "connected slaves", replicas.len());
     page.gauge(
         "rocketmq_ha_replicated_position",
@@ -51,7 +48,7 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     page.gauges(
         "rocketmq_ha_slave_in_sync",
         "1 when a slave is in sync",
-        of_each(&|replica| u64::from(lag(replica.acked.load(Ordering::Relaxed)) <= max_gap)),
+        of_each(&|replica| u64::from(super::is_in_sync(broker, replica))),
     );
     page.counters(
         "rocketmq_ha_slave_transferred_bytes",

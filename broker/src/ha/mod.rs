@@ -50,7 +50,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::failover::Failover;
+pub(crate) use self::failover::{Failover, MemberFiles};
 pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
 pub use self::protocol::MAX_CHUNK;
@@ -177,11 +177,21 @@ pub fn ready(broker: &BrokerState) -> Result<(), String> {
     broker.node.catch_up_reason().map_or(Ok(()), Err)
 }
 
+/// Whether a slave is in the in-sync set or, with fixed roles, close enough to its master.
+fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica) -> bool {
+    if let (Some(election), Some(id)) = (broker.election.get(), replica.member) {
+        return (election.member().state()).is_some_and(|state| state.in_sync.contains(&id));
+    }
+    let acked = replica.acked.load(Ordering::Relaxed);
+    broker.store.written().saturating_sub(acked) <= InSyncPolicy::new(&broker.node.config()).max_gap
+}
+
 /// The response to GET_BROKER_HA_STATUS (907).
 pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let end = broker.store.confirm_offset();
-    if broker.node.role.current().role == ReplicaRole::Slave {
+    let is_slave = broker.node.role.role() == ReplicaRole::Slave;
+    if is_slave || broker.election.get().is_some() && !broker.node.is_master() {
         let link = broker.link.status();
         return HARuntimeInfo {
             ha_client_runtime_info: HAClientRuntimeInfo {
@@ -196,7 +206,6 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
             ..HARuntimeInfo::default()
         };
     }
-    let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap;
     let written = broker.store.written();
     let ha_connection_info: Vec<_> = broker
         .replicas
@@ -207,7 +216,7 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
             HAConnectionRuntimeInfo {
                 addr: replica.peer.to_string(),
                 diff: long(written.saturating_sub(acked)),
-                in_sync: written.saturating_sub(acked) <= max_gap,
+                in_sync: is_in_sync(broker, replica),
                 slave_ack_offset: long(acked),
                 transfer_from_where: long(replica.sent.load(Ordering::Relaxed)),
                 transferred_byte_in_second: long(replica.per_second.load(Ordering::Relaxed)),

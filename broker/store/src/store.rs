@@ -266,6 +266,9 @@ pub struct MessageStore {
     confirm: AtomicU64,
     external_confirm: AtomicBool,
     confirm_limit: AtomicU64,
+    /// In a plain log: the limit of the last dispatch. `confirm` is the border of a record, so it
+    /// may have stayed below.
+    examined_limit: AtomicU64,
     /// If the last data came as raw bytes or received frames, records from this position on are
     /// read back from the log to add them to queues and index. Otherwise `u64::MAX`, because
     /// `append` already provides this information.
@@ -409,6 +412,7 @@ impl MessageStore {
             confirm: AtomicU64::new(recovered.confirm),
             external_confirm: AtomicBool::new(frames.is_some()),
             confirm_limit: AtomicU64::new(recovered.confirm),
+            examined_limit: AtomicU64::new(0),
             scan_from: AtomicU64::new(match frames {
                 Some(_) => recovered.confirm,
                 None => u64::MAX,

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use harness::{eventually, request, send_request};
+use harness::{TIMEOUT, eventually, request, send_request};
 use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::client::RemotingClient;
@@ -38,9 +38,16 @@ impl Application {
         let address = &self.addresses[at % self.addresses.len()];
         let response = self.client.invoke(address, request, CALL_LIMIT).await.ok();
         let is_empty = |response: &RemotingCommand| {
-            [response_code::PULL_NOT_FOUND, response_code::POLLING_TIMEOUT].contains(&response.code)
+            [
+                response_code::PULL_NOT_FOUND,
+                response_code::POLLING_TIMEOUT,
+            ]
+            .contains(&response.code)
         };
-        if !response.as_ref().is_some_and(|r| r.is_success() || is_empty(r)) {
+        if !response
+            .as_ref()
+            .is_some_and(|r| r.is_success() || is_empty(r))
+        {
             self.current.fetch_max(at + 1, Ordering::Relaxed);
         }
         response.filter(RemotingCommand::is_success)
@@ -59,7 +66,9 @@ impl Application {
             let (body, is_half) = (format!("{n} {}", &kind[..4]), kind.starts_with("TRAN"));
             let properties = format!("UNIQ_KEY\u{1}U{n}\u{2}{kind}\u{2}");
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-            let send = send_request(TOPIC, 0, 1, &properties, body.as_bytes())
+            // The stream's chunks then end inside of records.
+            let padded = format!("{body}{}", " ".repeat(n % 4 * 12_000));
+            let send = send_request(TOPIC, 0, 1, &properties, padded.as_bytes())
                 .with_ext("f", if is_half { "4" } else { "0" })
                 .with_ext("g", now.as_millis().to_string());
             let Some(sent) = self.call(send).await else {
@@ -74,15 +83,21 @@ impl Application {
                     ("commitLogOffset", &position),
                     ("commitOrRollback", "8"),
                 ];
-                let commit = async || self.call(request(code::END_TRANSACTION, &fields)).await;
-                eventually("the commit", commit).await;
+                let (commit, begun) = (request(code::END_TRANSACTION, &fields), Instant::now());
+                while self.call(commit.clone()).await.is_none() {
+                    assert!(begun.elapsed() < TIMEOUT, "the commit is refused");
+                }
             }
             self.promised.lock().insert(body);
         }
     }
 
     async fn consume(self: Arc<Self>) {
-        let queue = [("consumerGroup", CONSUMERS), ("topic", TOPIC), ("queueId", "0")];
+        let queue = [
+            ("consumerGroup", CONSUMERS),
+            ("topic", TOPIC),
+            ("queueId", "0"),
+        ];
         loop {
             let pop = request(code::POP_MESSAGE, &queue)
                 .with_ext("maxMsgNums", "32")
@@ -117,7 +132,10 @@ async fn bodies(group: &FailoverGroup, at: usize) -> Vec<String> {
     while (bodies.len() as i64) < *end.as_ref().unwrap() {
         let pulled = admin.pull(address, TOPIC, 0, bodies.len() as i64, 32).await;
         let messages = pulled.unwrap().0.into_iter();
-        bodies.extend(messages.map(|message| String::from_utf8(message.body).unwrap()));
+        bodies
+            .extend(messages.map(|message| {
+                String::from_utf8_lossy(message.body.trim_ascii_end()).into_owned()
+            }));
     }
     bodies
 }
@@ -125,7 +143,7 @@ async fn bodies(group: &FailoverGroup, at: usize) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_synchronous_pair_loses_and_repeats_no_message_of_any_kind() {
     let dir = tempfile::tempdir().unwrap();
-    let config = format!("{PREFERRED}messageDelayLevel=1s\n");
+    let config = format!("{PREFERRED}messageDelayLevel=1s\nhaTransferBatchSize=4096\n");
     let mut group = FailoverGroup::start(dir.path(), 2, &config).await;
     let application = Arc::new(Application {
         client: RemotingClient::default(),
@@ -155,7 +173,10 @@ async fn a_synchronous_pair_loses_and_repeats_no_message_of_any_kind() {
             let distinct: BTreeSet<_> = found.iter().cloned().collect();
             assert_eq!(distinct.len(), found.len(), "a message twice: {found:?}");
             let missing: Vec<_> = promised.difference(&distinct).collect();
-            missing.is_empty().then_some(()).ok_or(format!("{missing:?}"))
+            missing
+                .is_empty()
+                .then_some(())
+                .ok_or(format!("{missing:?}"))
         })
         .await;
     }

@@ -522,6 +522,7 @@ impl<'a> GroupView<'a> {
         };
         let (vacancy, requested) = (self.vacancy(row), self.requested_successor(row));
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
+        let is_following = |report: &MemberReport| report.activity == MemberActivity::Following;
         let best = (self.alive())
             .filter(|report| is_eligible(row, report))
             .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
@@ -535,8 +536,11 @@ impl<'a> GroupView<'a> {
                 Some((best, ElectionReason::Requested))
             }
             (Some(best), _) => Some((best, vacancy.unwrap_or(ElectionReason::MasterLost))),
-            (None, Some(_)) => longest_log(ElectionReason::LongestLog),
-            (None, None) => None,
+            // The log of a slave that still follows may be longer than it has reported.
+            (None, Some(_)) if !self.alive().any(is_following) => {
+                longest_log(ElectionReason::LongestLog)
+            }
+            (None, _) => None,
         }
     }
 

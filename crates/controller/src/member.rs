@@ -13,6 +13,9 @@ use crate::epochs::EpochList;
 use crate::in_sync::InSyncTracker;
 use crate::{MAX_MEMBERS, MEMBER_TIMEOUT};
 
+/// An elected member resigns if it has not begun its epoch after this time: its disk may hang.
+const BEGIN_EPOCH_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -48,6 +51,7 @@ pub struct GroupMember {
     successor: Option<MemberId>,
     /// Why the controller has no master for the group, or why its state does not fit this log.
     problem: Option<String>,
+    /// When it heard of the current epoch, or from its master.
     master_heard_at: Duration,
     /// The controller may have a report that the master is lost, and may act on it.
     has_reported_loss: bool,
@@ -114,7 +118,11 @@ impl GroupMember {
         may_lead: bool,
         now: Duration,
     ) -> MemberReport {
-        use MemberActivity::{Following, MasterRefused, MasterSilent, Waiting};
+        use MemberActivity::{Following, Leading, MasterRefused, MasterSilent, Resigned, Waiting};
+        let is_late = now.saturating_sub(self.master_heard_at) >= BEGIN_EPOCH_TIMEOUT;
+        if is_late && self.report.activity == Leading && self.tracker.is_none() {
+            self.report.activity = Resigned;
+        }
         let is_silent = now.saturating_sub(self.master_heard_at) >= MEMBER_TIMEOUT;
         if is_silent && self.state.is_some() && matches!(self.report.activity, Waiting | Following)
         {

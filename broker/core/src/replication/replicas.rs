@@ -75,6 +75,8 @@ pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncPolicy) -> InSyncStatu
 pub struct SlaveReplica {
     /// The slave's address on this connection.
     pub peer: SocketAddr,
+    /// Its id in controller mode.
+    pub member: Option<u64>,
     /// The end of its log in its last report.
     pub acked: AtomicU64,
     /// Time of its last report, in ms since 1970.
@@ -92,6 +94,7 @@ impl SlaveReplica {
     pub fn new(peer: SocketAddr, position: u64, now_ms: i64) -> Self {
         Self {
             peer,
+            member: None,
             acked: AtomicU64::new(position),
             acked_at_ms: AtomicI64::new(now_ms),
             sent: AtomicU64::new(position),

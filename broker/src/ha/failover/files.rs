@@ -38,7 +38,7 @@ impl MemberFileContent {
 
 /// The paths of the files, and what they contain.
 #[derive(Debug)]
-pub(super) struct MemberFiles {
+pub(crate) struct MemberFiles {
     identity: PathBuf,
     epochs: PathBuf,
     state: PathBuf,
@@ -48,7 +48,7 @@ pub(super) struct MemberFiles {
 }
 
 impl MemberFiles {
-    pub(super) fn new(settings: &BrokerSettings) -> Self {
+    pub(crate) fn new(settings: &BrokerSettings) -> Self {
         let config = &settings.raw;
         let path = |configured: &str, name| match configured {
             "" => settings.root.join(name),
@@ -63,7 +63,22 @@ impl MemberFiles {
         }
     }
 
-    /// Reads the files, and saves at once what a power cut has changed.
+    /// Ends the member's trust after a power cut. This comes before all else that can fail at a
+    /// start, because the next one would not know of the power cut.
+    pub(crate) fn record_power_loss(&self, store: &MessageStore) -> io::Result<()> {
+        if store.last_shutdown() != LastShutdown::PowerLost || !self.state.exists() {
+            return Ok(());
+        }
+        let distrust = || {
+            let mut state: StoredMemberState = read(&self.state, |t| serde_json::from_str(t))?;
+            state.is_trusted = false;
+            write(&self.state, &serde_json::to_vec(&state)?)
+        };
+        // A full disk still has room for a removal.
+        distrust().or_else(|_| remove(&self.state))
+    }
+
+    /// Reads the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<MemberFileContent> {
         let id = |text: &str| {
             let id = text.trim().strip_prefix(&self.identity_prefix);
@@ -85,8 +100,7 @@ impl MemberFiles {
             // Without its epochs a log must be compared by checksums.
             content.state.log_id = None;
         }
-        content.state.is_trusted &=
-            content.state.log_id.is_some() && store.last_shutdown() != LastShutdown::PowerLost;
+        content.state.is_trusted &= content.state.log_id.is_some();
         self.save(&content)?;
         Ok(content)
     }

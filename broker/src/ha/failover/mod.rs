@@ -24,7 +24,8 @@ use remoting::{LogThrottle, RemotingClient};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use self::files::{MemberFileContent, MemberFiles};
+use self::files::MemberFileContent;
+pub(crate) use self::files::MemberFiles;
 use super::divergence::blocking;
 
 /// Limit of the wait of a stopping master for its successor's election.

@@ -63,6 +63,7 @@ impl MessageStore {
         for mark in [
             &self.confirm,
             &self.confirm_limit,
+            &self.examined_limit,
             &self.flushed,
             &self.written,
             &self.appended,
@@ -138,6 +139,7 @@ impl MessageStore {
         for mark in [
             &self.confirm,
             &self.confirm_limit,
+            &self.examined_limit,
             &self.flushed,
             &self.written,
             &self.appended,

@@ -33,7 +33,8 @@ impl MessageStore {
         self.appended.load(Ordering::Acquire) > written
             || (self.external_confirm.load(Ordering::Acquire)
                 && self.confirm_limit.load(Ordering::Acquire).min(written)
-                    > self.confirm.load(Ordering::Acquire))
+                    > (self.confirm.load(Ordering::Acquire))
+                        .max(self.examined_limit.load(Ordering::Acquire)))
     }
 
     /// One round of [`MessageStore::drive`]. Returns false if there was nothing to do.
@@ -152,6 +153,21 @@ impl MessageStore {
                 writer.batch.push(next.clone());
                 writer.unconfirmed.pop_front();
             }
+            if let (None, Some(next)) = (&self.frames, writer.unconfirmed.front()) {
+                // The limit may lie inside that record, or inside the padding before it.
+                let last_end = writer
+                    .batch
+                    .last()
+                    .map(|a| a.phy_offset + u64::from(a.size));
+                confirm = if next.phy_offset <= limit {
+                    next.phy_offset
+                } else {
+                    last_end.unwrap_or(self.confirm.load(Ordering::Acquire))
+                };
+            }
+        }
+        if self.frames.is_none() {
+            self.examined_limit.store(limit, Ordering::Release);
         }
         let mut hidden = false;
         for arrival in &writer.batch {

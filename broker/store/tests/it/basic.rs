@@ -243,6 +243,46 @@ fn external_confirm_holds_back_what_is_visible() {
 }
 
 #[test]
+fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
+    let (dir, copy_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (master, slave) = (open(small(dir.path())), open(small(copy_dir.path())));
+    master.require_gate();
+    master.open_gate(1).unwrap();
+    let body = vec![7; master.segment_size() as usize / 5];
+    let records: Vec<_> = (0..6).map(|_| put(&master, "t", 0, &body)).collect();
+    assert!(records[4].phy_offset > records[3].end, "no padding");
+    slave.require_gate();
+    slave.follow_log().unwrap();
+    slave.advance_confirm(u64::MAX);
+    for (limit, border) in [
+        (records[0].end - 1, 0),
+        (records[1].end + 1, records[1].end),
+        (records[3].end + 9, records[3].end),
+        (records[4].end - 1, records[4].phy_offset),
+    ] {
+        master.advance_confirm(limit);
+        wait(|| master.confirm_offset() == border);
+        while slave.appended() < limit {
+            let (at, mut bytes) = (slave.appended(), Vec::new());
+            let size = (limit - at) as usize;
+            master.read_range(at, size, &mut bytes).unwrap();
+            slave.append_raw(at, &bytes).unwrap();
+        }
+        slave.drive();
+        wait(|| slave.written() == limit && slave.confirm_offset() == border);
+        // This waits for the writer, which must not go on looking at the partial record.
+        slave.follow_log().unwrap();
+        assert_eq!(slave.last_record_end().unwrap(), border);
+    }
+    master.close_gate();
+    master.follow_log().unwrap();
+    assert_eq!(master.last_record_end().unwrap(), records[5].end);
+    master.advance_confirm(u64::MAX);
+    wait(|| master.max_offset("t", 0) == 6);
+    slave.shutdown();
+}
+
+#[test]
 fn keys_and_times_find_their_records() {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(0);

@@ -45,7 +45,13 @@ fn history(seed: u64) {
         let at = world.rng.usize(..mode.members);
         let other = (at + world.rng.usize(1..mode.members)) % mode.members;
         let victim = world.master().filter(|_| world.rng.bool()).unwrap_or(at);
-        match world.rng.u8(..24) {
+        let fault = world.rng.u8(..24);
+        world.note(format!(
+            "fault {fault} with members {}, {}",
+            victim + 1,
+            at + 1
+        ));
+        match fault {
             0 | 1 => world.kill(victim),
             2 => {
                 world.kill(victim);

@@ -101,6 +101,8 @@ pub(crate) struct World {
     pub(crate) delays: u32,
     pub(crate) acknowledged: usize,
     table: GroupTable,
+    /// The last committed state, which outlives a lost table.
+    latest: Option<GroupState>,
     controller: Option<Controller>,
     /// A change whose outcome is unknown.
     uncommitted: Option<GroupChange>,
@@ -111,6 +113,15 @@ pub(crate) struct World {
     copies: BTreeMap<u64, BTreeSet<usize>>,
     masters: BTreeMap<u64, u64>,
     serial: u64,
+    trace: Vec<String>,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("{:?}\n{}", self.mode, self.trace.join("\n"));
+        }
+    }
 }
 
 fn id_of(index: usize) -> MemberId {
@@ -129,6 +140,7 @@ impl World {
             delays: 0,
             acknowledged: 0,
             table: GroupTable::default(),
+            latest: None,
             controller: None,
             uncommitted: None,
             streams: Vec::new(),
@@ -136,13 +148,14 @@ impl World {
             copies: BTreeMap::new(),
             masters: BTreeMap::new(),
             serial: 0,
+            trace: Vec::new(),
         };
         world.heal();
         world
     }
 
     pub(crate) fn state(&self) -> &GroupState {
-        self.table.get(GROUP).unwrap()
+        self.latest.as_ref().unwrap()
     }
 
     pub(crate) fn problem(&self) -> Option<String> {
@@ -155,6 +168,10 @@ impl World {
         let epoch = self.table.get(GROUP)?.epoch;
         let serves = |p: &Process| p.is_serving && p.assignment == Assignment::Lead(epoch);
         (self.processes.iter()).position(|process| process.as_ref().is_some_and(serves))
+    }
+
+    pub(crate) fn note(&mut self, text: String) {
+        self.trace.push(format!("{:.1?} {text}", self.now));
     }
 
     fn next_serial(&mut self) -> u64 {
@@ -284,6 +301,14 @@ impl World {
     fn commit(&mut self, change: GroupChange) {
         let before = self.table.get(GROUP).map(|state| state.epoch);
         assert!(self.table.apply(change));
+        self.latest = self.table.get(GROUP).cloned();
+        let state = self.state();
+        let ends: Vec<_> = self.volumes.iter().map(Volume::end).collect();
+        let (epoch, master, reason) = (state.epoch, state.master, state.election.reason);
+        let in_sync = &state.in_sync;
+        self.note(format!(
+            "epoch {epoch} ({reason}): {master} of {in_sync:?}, logs {ends:?}"
+        ));
         let (election, epoch) = (self.state().election.reason, self.state().epoch);
         if before.is_none() {
             // An epoch of which nothing is left can be used again.
@@ -293,14 +318,20 @@ impl World {
         if before == Some(epoch) || election.is_clean() {
             return;
         }
-        // Only what no volume has any more may be lost, unless a person has accepted more.
-        let winner = self.state().master as usize - 1;
-        let volumes = match election {
-            ElectionReason::Forced => &self.volumes[winner..=winner],
-            _ => &self.volumes[..],
+        // Only what no member has reported may be lost, unless a person has accepted more.
+        let controller = self.controller.as_ref();
+        let status = controller.map(|controller| controller.status(&self.table, self.now));
+        let has = |at: usize, position: u64, message: u64| {
+            let mut reported = status
+                .iter()
+                .flatten()
+                .filter_map(|s| s.members.get(&id_of(at)));
+            (election != ElectionReason::Forced || id_of(at) == master)
+                && self.volumes[at].log.get(position as usize) == Some(&message)
+                && reported.all(|member| position < member.report.end)
         };
-        let has = |volume: &Volume, at: u64, message| volume.log.get(at as usize) == Some(&message);
-        (self.promised).retain(|at, message| volumes.iter().any(|v| has(v, *at, *message)));
+        let members = 0..self.mode.members;
+        (self.promised).retain(|at, message| members.clone().any(|k| has(k, *at, *message)));
     }
 
     pub(crate) fn run(&mut self, time: Duration) {
@@ -445,8 +476,7 @@ impl World {
             stream.next = log.len();
         }
         self.streams = streams;
-        let state = self.table.get(GROUP);
-        let is_deposed = state.is_some_and(|state| state.epoch > epoch);
+        let is_deposed = self.state().epoch > epoch;
         // After these elections a former master goes on until it hears of them.
         if is_deposed && !self.is_fenced(epoch) {
             return;
