@@ -3,6 +3,7 @@
 //! kubelet, and the servers in the pods. Time passes only with `tick`.
 
 pub(crate) mod chaos;
+mod failover;
 mod groups;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use operator_core::plan::{
 };
 use operator_core::validate::OperatorDefaults;
 use operator_executor::{AdminRequestError, ClusterAdmin, is_master};
+use protocol::controller::MemberActivity;
 use remoting::RemotingClient;
 use serde_json::{Value, json};
 
@@ -65,6 +67,12 @@ pub(crate) struct FakeKubeState {
     pub(crate) worst_of_group: usize,
     /// Dledger groups, by StatefulSet.
     pub(crate) elected: BTreeMap<String, FakeRaftGroup>,
+    /// Groups with failover, by StatefulSet.
+    pub(crate) failover: BTreeMap<String, failover::FakeFailoverGroup>,
+    /// The name servers run, but they have no majority.
+    pub(crate) controller_is_down: bool,
+    /// Groups whose brokers restart together, because failover is turned on or off.
+    changes_mode: BTreeSet<String>,
     /// Forbidden things that happened.
     pub(crate) violations: Vec<String>,
     /// The current values of keys in running brokers, by pod.
@@ -310,6 +318,7 @@ impl FakeKube {
             .objects
             .retain(|(plural, _, name), _| plural != "pods" || keep.contains(name));
         state.elect();
+        state.fail_over();
         state.check_invariants(&keep);
         state.there_now = if away == 0 { wanted } else { 0 };
         if away == 0 && wanted > 0 {
@@ -458,6 +467,11 @@ impl FakeKubeState {
             }
             self.behind.remove(pod);
         }
+        if let Some(member) = self.member_status(pod) {
+            let in_sync = member.state.map(|state| state.in_sync).unwrap_or_default();
+            return member.report.activity != MemberActivity::Waiting
+                && in_sync.contains(&member.report.id);
+        }
         if !file.contains_key("enableDLegerCommitLog") {
             return true;
         }
@@ -580,6 +594,7 @@ impl FakeKubeState {
                 *away.entry(set).or_default() += 1;
             }
         }
+        self.changes_mode.retain(|set| away.remove(set).is_some());
         let most = away.into_values().max().unwrap_or(0);
         self.worst_of_group = self.worst_of_group.max(most);
         self.known.extend(now_ready);
@@ -588,6 +603,9 @@ impl FakeKubeState {
     fn replication(&self, pod: &str) -> ReplicationStatus {
         let file = self.running(pod).unwrap_or_default();
         let (set, ordinal) = split_pod_name(pod);
+        if let Some(member) = self.member_status(pod) {
+            return ReplicationStatus::Failover(Box::new(member));
+        }
         let lag_of = |pod: &str| {
             let ticks = i64::from(self.behind.get(pod).copied().unwrap_or(0));
             self.lag.get(pod).copied().unwrap_or(0) + (ticks << 30)
@@ -688,6 +706,7 @@ impl FakeKubeState {
         let file = pairs(file.as_deref().unwrap_or_default());
         if file.get("brokerRole").is_some_and(|role| role == "SLAVE")
             || file.contains_key("enableDLegerCommitLog")
+            || file.contains_key("enableControllerMode")
         {
             self.behind.insert(name.to_owned(), CATCH_UP_TICKS);
         }
@@ -700,6 +719,14 @@ impl FakeKubeState {
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();
         values.extend(file);
+        let mode = |values: &BTreeMap<_, _>| values.contains_key("enableControllerMode");
+        if self
+            .values
+            .get(name)
+            .is_some_and(|old| mode(old) != mode(&values))
+        {
+            self.changes_mode.insert(split_pod_name(name).0);
+        }
         self.values.insert(name.to_owned(), values);
         pod
     }
@@ -836,7 +863,9 @@ impl FakeKubeState {
         let (set, ordinal) = split_pod_name(&pod);
         let leads = match self.elected.get(&set) {
             Some(group) => group.leader.as_deref() == Some(&format!("n{ordinal}")),
-            None => ordinal == "0",
+            None => self
+                .elected_master(&set)
+                .map_or(ordinal == "0", |master| master == pod),
         };
         let pods = self.objects.keys().filter(|(plural, ..)| plural == "pods");
         let mut others = pods.filter(|(.., name)| *name != pod && split_pod_name(name).0 == set);
@@ -1089,6 +1118,7 @@ impl ClusterAdmin for FakeKube {
                             asked == Some(split_pod_name(&name).0)
                         }),
                         order_topics: told.order_topics,
+                        controller: state.controller_groups(&name),
                         config_hash: Some(config_hash(file.as_bytes())),
                         version: Some("V4_9_8".to_owned()),
                         registered: registered && is_ready(pod),
@@ -1159,6 +1189,7 @@ impl ClusterAdmin for FakeKube {
     async fn change_members(
         &self,
         leader: &str,
+        group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError> {
         if let Some(said) = self.fails() {
@@ -1173,7 +1204,11 @@ impl ClusterAdmin for FakeKube {
         state.crashed |= crash.is_some();
         let mut response = Ok(());
         if crash.is_none_or(|(_, crash)| crash == CrashPoint::After) {
-            response = state.change_members(leader, change);
+            response = if state.pod_at(leader).contains("-namesrv-") {
+                state.ask_controller(group, change)
+            } else {
+                state.change_members(leader, change)
+            };
         }
         if crash.is_some() {
             response = Err("the process died".to_owned());
@@ -1230,6 +1265,7 @@ impl FakeKubeState {
                 }
                 group.members.remove(id);
             }
+            other => panic!("{other} is asked of a dledger group"),
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ spec:
       name: Masters
       priority: 1
       type: string
-    - description: election terms of the leaders, in dledger
+    - description: election terms of the leaders in dledger, epochs with failover
       jsonPath: .status.terms
       name: Terms
       priority: 1
@@ -197,6 +197,23 @@ spec:
                     default: {}
                     description: Keys of broker.conf, with upstream's names.
                     maxProperties: 256
+                    type: object
+                  failover:
+                    description: |-
+                      In 2m-2s-async and 2m-2s-sync: the name servers promote a slave when its master is lost;
+                      `failover: {}` is enough. It needs 3 or 5 name servers. Adding or removing it stops one
+                      group after the other for a moment. Default: the first broker of a group is always master.
+                    properties:
+                      dataDurability:
+                        description: |-
+                          In 2m-2s-sync: what a master does while no slave is in sync. With Required (the default) it
+                          refuses sends, so a group of two takes none until its second broker is back. With Preferred
+                          it acknowledges them with one copy. A change needs no restart.
+                        enum:
+                        - Required
+                        - Preferred
+                        - null
+                        type: string
                     type: object
                   fenced:
                     description: |-
@@ -4728,8 +4745,8 @@ spec:
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
                   replicas:
                     description: |-
-                      Number of name servers. Default: 1 in single-master, else 2. Brokers need no restart after a
-                      change.
+                      Number of name servers. Default: 1 in single-master, 3 with broker.failover, else 2. Brokers
+                      need no restart after a change.
                     format: int32
                     maximum: 9.0
                     minimum: 1.0
@@ -5019,6 +5036,16 @@ spec:
               rule: >-
                 self.mode != 'dledger' || !has(self.broker) ||
                 !has(self.broker.replicasPerGroup) || (self.broker.replicasPerGroup >= 3 && self.broker.replicasPerGroup % 2 == 1)
+            - message: >-
+                spec.broker.failover promotes a slave, so it needs mode 2m-2s-async or
+                2m-2s-sync; a dledger group elects its master without it
+              rule: "!has(self.broker) || !has(self.broker.failover) || self.mode in ['2m-2s-async', '2m-2s-sync']"
+            - message: "spec.broker.failover.dataDurability is for mode 2m-2s-sync, in which sends wait for a slave: remove it, or change the mode"
+              rule: "!has(self.broker) || !has(self.broker.failover) || !has(self.broker.failover.dataDurability) || self.mode == '2m-2s-sync'"
+            - message: "with spec.broker.failover a majority of the name servers elects the masters, and it must survive the loss of one: set nameServer.replicas to 3 or 5"
+              rule: "!has(self.broker) || !has(self.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) in [3, 5]"
+            - message: "nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"
+              rule: "!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)"
           status:
             default:
               observedGeneration: -1
@@ -5043,9 +5070,41 @@ spec:
                       description: The end, in bytes, of the part of the log that consumers can read.
                       format: int64
                       type: integer
+                    epoch:
+                      description: The number of the last election (failover).
+                      format: int64
+                      type: integer
                     inSync:
                       description: "`3/3`: brokers that have everything the master has, of those requested."
                       type: string
+                    inSyncSet:
+                      description: The pods that may become master without a loss, including the master (failover).
+                      items:
+                        type: string
+                      type: array
+                    lastElection:
+                      description: The last election (failover).
+                      properties:
+                        elected:
+                          description: The pod that was elected.
+                          type: string
+                        previousMaster:
+                          description: The pod that was master before.
+                          type: string
+                        reason:
+                          description: >-
+                            Created, MasterLost, MasterRestarted, MasterResigned, Requested, LongestLog or
+                            Forced.
+                          type: string
+                        time:
+                          description: When it was held.
+                          format: date-time
+                          type: string
+                      required:
+                      - elected
+                      - reason
+                      - time
+                      type: object
                     master:
                       description: The pod that accepts sends.
                       type: string
@@ -5299,7 +5358,9 @@ spec:
                 description: A label selector for the broker pods, for the scale subresource.
                 type: string
               terms:
-                description: The election terms of these pods (dledger), in the same order.
+                description: >-
+                  The election terms of these pods (dledger) or their epochs (failover), in the
+                  same order.
                 type: string
               version:
                 description: |-

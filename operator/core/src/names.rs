@@ -26,6 +26,12 @@ pub fn name_server_pod(cluster: &str, ordinal: i32) -> String {
     format!("{cluster}-namesrv-{ordinal}")
 }
 
+/// DNS name of a name server's pod. It also resolves while the pod is not ready.
+pub fn name_server_pod_host(cluster: &str, namespace: &str, ordinal: i32) -> String {
+    let nodes = service_host(&name_server_nodes(cluster), namespace);
+    format!("{}.{nodes}", name_server_pod(cluster, ordinal))
+}
+
 /// Name of the StatefulSet, headless Service, ConfigMap and PodDisruptionBudget of a broker group.
 pub fn broker_group(cluster: &str, group: i32) -> String {
     format!("{cluster}-broker-{group}")
@@ -43,6 +49,11 @@ pub fn group_of(pod: &str) -> Option<i32> {
     owner.ends_with("-broker").then(|| group.parse().ok())?
 }
 
+/// The number of a pod in its StatefulSet.
+pub fn ordinal_of(pod: &str) -> Option<i32> {
+    pod.rsplit_once('-')?.1.parse().ok()
+}
+
 /// DNS name of a broker's pod, for the other brokers of its group. It also resolves while the pod
 /// is not ready.
 pub fn broker_pod_host(cluster: &str, namespace: &str, group: i32, ordinal: i32) -> String {
@@ -53,7 +64,7 @@ pub fn broker_pod_host(cluster: &str, namespace: &str, group: i32, ordinal: i32)
     )
 }
 
-/// `dLegerSelfId` of a broker.
+/// `dLegerSelfId` of a broker, and `controllerDLegerSelfId` of a name server.
 pub fn member_id(ordinal: i32) -> String {
     format!("n{ordinal}")
 }

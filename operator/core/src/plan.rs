@@ -18,9 +18,12 @@
 //! A ready pod restarts only when it is its turn. If it does not answer the operator, it may still
 //! serve clients. A broker is healthy when it is registered and has caught up with its master; so a
 //! master restarts only when others have all its messages. Invariant: no restart leaves a dledger
-//! group without a majority of members that are up and caught up.
+//! group without a majority of members that are up and caught up. With failover, a master hands
+//! over before it restarts; only while failover is turned on or off do several brokers of a group
+//! restart together.
 
 mod dynamic_config;
+mod failover;
 pub mod group;
 mod hibernate;
 mod observed;
@@ -34,6 +37,7 @@ mod update;
 use std::collections::BTreeMap;
 
 pub use dynamic_config::recorded_keys;
+pub use failover::recorded_controllers;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 pub use observed::{
@@ -64,7 +68,8 @@ pub enum DisruptivePlanStep {
     Restart(Vec<PodRestart>),
     /// Restart a broker with an empty volume.
     Rebuild(PodRestart),
-    /// Ask the leader of a dledger group to change its members.
+    /// Ask the leader of a dledger group, or the controller, to change the members of a group or
+    /// their roles.
     ChangeMembers(PlannedMembershipStep),
 }
 
@@ -124,12 +129,12 @@ pub struct ReconcilePlan {
     pub held: bool,
 }
 
-/// A change of the members of a dledger group.
+/// A change of the members of a group that elects its master, or of their roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMembershipStep {
     /// `brokerName`.
     pub group: String,
-    /// The pod of the leader, which gets the request.
+    /// The pod that gets the request: the leader of a dledger group, or a name server.
     pub leader: String,
     pub change: PlannedMembershipChange,
     pub why: String,
@@ -143,6 +148,10 @@ pub enum PlannedMembershipChange {
     Add { id: String, address: String },
     /// The member is removed.
     Remove { id: String },
+    /// The controller makes this member, which runs in this pod, the master.
+    Promote { id: u64, pod: String },
+    /// The controller forgets the group.
+    Forget,
 }
 
 impl std::fmt::Display for PlannedMembershipChange {
@@ -151,6 +160,8 @@ impl std::fmt::Display for PlannedMembershipChange {
             Self::Transfer { to } => write!(f, "hands over to {to}"),
             Self::Add { id, .. } => write!(f, "takes {id} in"),
             Self::Remove { id } => write!(f, "lets {id} go"),
+            Self::Promote { pod, .. } => write!(f, "hands over to {pod}"),
+            Self::Forget => f.write_str("is forgotten by the controller"),
         }
     }
 }
@@ -254,6 +265,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         .into_iter()
         .collect();
     let held = !refusals.is_empty();
+    refusals.extend(failover::recall(&mut cluster, observed));
     let acts = !cluster.paused && !held;
     let may_scale = acts && !cluster.hibernated;
     let wanted_groups = cluster.broker.groups;
@@ -270,6 +282,11 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         resize::plan_resize(&mut cluster, observed)
     };
     refusals.extend(staged.refusals);
+    let rollout = if may_scale {
+        failover::advance(&mut cluster, observed)
+    } else {
+        failover::FailoverRolloutPlan::default()
+    };
     let (mut objects, update) = update::build_effective(&cluster, observed);
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
@@ -280,6 +297,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let roll = plan_rolling_restart(&cluster, &objects, observed);
     let resizes = if staged.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
+    } else if rollout.waiting.is_some() {
+        Some("failover is being turned on or off")
     } else if !scaling.is_converged() {
         Some("broker groups are being added or removed")
     } else {
@@ -296,12 +315,15 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         .into_iter()
         .chain(roll.parallel_restarts)
         .collect();
+    let restart = |pods: Vec<_>| (!pods.is_empty()).then_some(DisruptivePlanStep::Restart(pods));
+    let change = |step: Option<_>| step.map(DisruptivePlanStep::ChangeMembers);
     ReconcilePlan {
-        disruption: staged
-            .step
-            .map(DisruptivePlanStep::ChangeMembers)
+        disruption: restart(failover::mode_restarts(&cluster, observed))
+            .or(change(staged.step.or(rollout.step)))
             .or(rebuilds.next.map(DisruptivePlanStep::Rebuild))
-            .or((!restarts.is_empty()).then_some(DisruptivePlanStep::Restart(restarts)))
+            .or_else(|| change(failover::switchover_before(&cluster, observed, &restarts)))
+            .or(restart(restarts))
+            .or_else(|| change(failover::forget_unused(&cluster, observed)))
             .filter(|_| acts),
         outdated: roll.outdated,
         at_risk: roll.at_risk,
@@ -311,6 +333,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             staged
                 .waiting
                 .or(roll.waiting)
+                .or(rollout.waiting)
                 .or_else(|| scaling.waiting.clone())
         },
         configure: if acts { configure } else { Vec::new() },
@@ -536,7 +559,8 @@ fn plan_rolling_restart(
             continue;
         };
         let is_master = group.is_some_and(|group| group.master.as_ref() == Some(name))
-            || configured_role(cluster.mode, wanted.ordinal) == Some(BrokerStatusRole::Master);
+            || configured_role(cluster, wanted.group, wanted.ordinal)
+                == Some(BrokerStatusRole::Master);
         let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
         let why = outdated(objects, pod, &revision).or_else(asked);
         // A broker that is behind serves nobody. If it has to restart anyway, pods before it need
@@ -570,8 +594,11 @@ fn plan_rolling_restart(
             });
             continue;
         }
-        let risk = group.filter(|_| cluster.mode == ClusterMode::DLedger);
-        if let Some(risk) = risk.and_then(|group| quorum_blocker(group, &wanted, pod)) {
+        let risk = group.and_then(|group| match cluster.mode {
+            ClusterMode::DLedger => quorum_blocker(group, &wanted, pod),
+            _ => failover::restart_blocker(group, pod),
+        });
+        if let Some(risk) = risk {
             at_risk.get_or_insert(risk);
             continue;
         }
@@ -593,7 +620,10 @@ fn plan_rolling_restart(
             Err(PodAvailability::Nothing) => {
                 // The leader restarts last, whether it is ready or not.
                 let before = follower.take_if(|(of, _)| {
-                    *of == wanted.group && group.is_some_and(|g| g.elected.is_some())
+                    *of == wanted.group
+                        && group.is_some_and(|g| {
+                            g.elected.is_some() || g.failover.is_some() && is_master
+                        })
                 });
                 let first = before.map_or(restart, |(_, restart)| restart);
                 unwell.get_or_insert((wanted.component, first));
@@ -633,7 +663,8 @@ fn plan_rolling_restart(
     };
     let is_free = roll.restart.is_none() && on_its_way.is_none() && not_well.is_none();
     if is_free && name_server.is_some() {
-        roll.restart = name_server;
+        not_well = failover::name_server_blocker(cluster, observed, &roll.outdated);
+        roll.restart = name_server.filter(|_| not_well.is_none());
     } else if is_free && !brokers.is_empty() {
         let mut chosen = parallel_restart::choose(cluster, observed, brokers, proven).into_iter();
         roll.restart = chosen.next();
@@ -781,13 +812,14 @@ fn check_in_sync(
         return Ok(());
     };
     let Some(role) = broker.role else {
-        return PodAvailability::Unknown.because(match &group.elected {
-            None => format!("{} has no leader", group.name),
-            Some(_) => format!("{name} does not report its state in {}", group.name),
+        return PodAvailability::Unknown.because(match (&group.master, &group.failover) {
+            (None, Some(_)) => format!("{} has no master", group.name),
+            (None, None) if group.elected.is_none() => format!("{} has no leader", group.name),
+            _ => format!("{name} does not report its state in {}", group.name),
         });
     };
     match (role, says) {
-        (_, ReplicationStatus::Member(_))
+        (_, ReplicationStatus::Member(_) | ReplicationStatus::Failover(_))
         | (BrokerStatusRole::Master, ReplicationStatus::Master { .. })
         | (BrokerStatusRole::Slave, ReplicationStatus::Slave { .. }) => {}
         (BrokerStatusRole::Master, _) => {

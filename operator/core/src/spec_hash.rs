@@ -78,6 +78,8 @@ fn broker_fields(spec: &BrokerSpec) -> Value {
         scale_in: _,
         rebalance_topics: _,
         replicas_per_group: _,
+        // It reaches the pods in steps, and `build::failover` adds the step to the fingerprint.
+        failover: _,
         fenced: _,
         name_prefix: _,
         storage: _,

@@ -10,6 +10,7 @@
 //! The status stores the start of every wait. A wait that takes too long always becomes `Degraded`.
 
 mod console;
+mod failover;
 mod remedies;
 mod scale_in;
 
@@ -18,6 +19,7 @@ use std::fmt::Write as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
+pub use self::failover::new_elections;
 use self::remedies::with_remedy;
 pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
 use crate::api::{
@@ -31,9 +33,9 @@ use crate::build::{
 use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use crate::plan::{
-    DesiredPod, DisruptivePlanStep, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED,
-    ReconcilePlan, UnhealthyPod, check_healthy, desired_pods, parallel_restart, settings_version,
-    volume_size,
+    DesiredPod, DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange,
+    QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan, UnhealthyPod, check_healthy, desired_pods,
+    parallel_restart, settings_version, volume_size,
 };
 use crate::ports::host_port;
 pub use crate::upgrade_queue::UPDATE_PENDING;
@@ -151,7 +153,10 @@ pub fn status(
         scale_in::degraded_reason(plan, scale_in.as_ref(), now),
         overdue_backups(observed),
     ];
-    for (reason, message) in others.into_iter().flatten() {
+    let of_groups = (groups.iter())
+        .filter_map(|group| failover::degraded_reason(cluster, group, &waiting, rolls, now));
+    let of_groups = of_groups.take(MAX_LISTED_PODS);
+    for (reason, message) in others.into_iter().flatten().chain(of_groups) {
         degraded.add_cause(reason, message);
     }
 
@@ -269,6 +274,13 @@ fn progressing_condition(
                 restart.pod,
                 match others.len() {
                     0 => String::new(),
+                    count
+                        if others
+                            .iter()
+                            .all(|o| o.stateful_set == restart.stateful_set) =>
+                    {
+                        format!(" and {} of its group", plural(count, "broker"))
+                    }
                     others => format!(" and {} of other groups", plural(others, "broker")),
                 },
                 restart.why,
@@ -276,10 +288,16 @@ fn progressing_condition(
             ),
         )
     } else if let Some(step) = plan.member_step() {
+        let is_part_of_roll =
+            rolls && matches!(step.change, PlannedMembershipChange::Promote { .. });
         ConditionUpdate::new(
             PROGRESSING,
             true,
-            "ChangingMembers",
+            if is_part_of_roll {
+                ROLLING
+            } else {
+                "ChangingMembers"
+            },
             format!("{} {}: {}", step.group, step.change, step.why),
         )
     } else if plan.at_risk {
@@ -317,13 +335,10 @@ fn name_servers_status(
     ready: usize,
 ) -> NameServersStatus {
     let client = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
-    let nodes = names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
     let node_list: Vec<String> = (0..cluster.name_server.replicas)
         .map(|ordinal| {
-            format!(
-                "{}.{nodes}:{NAME_SERVER_PORT}",
-                names::name_server_pod(&cluster.name, ordinal)
-            )
+            let host = names::name_server_pod_host(&cluster.name, &cluster.namespace, ordinal);
+            format!("{host}:{NAME_SERVER_PORT}")
         })
         .collect();
     NameServersStatus {
@@ -839,8 +854,17 @@ fn masters(groups: &[ObservedBrokerGroup]) -> Option<String> {
 }
 
 fn terms(groups: &[ObservedBrokerGroup]) -> Option<String> {
-    let elected = groups.iter().filter_map(|g| g.elected.as_ref());
-    truncated_list(elected.map(|elected| elected.term.to_string()).collect())
+    let term = |group: &ObservedBrokerGroup| match &group.elected {
+        Some(elected) => Some(elected.term),
+        None => group.master.as_ref().and(failover::epoch(group)),
+    };
+    truncated_list(
+        groups
+            .iter()
+            .filter_map(term)
+            .map(|term| term.to_string())
+            .collect(),
+    )
 }
 
 fn group_status(group: &ObservedBrokerGroup) -> BrokerGroupStatus {
@@ -853,6 +877,9 @@ fn group_status(group: &ObservedBrokerGroup) -> BrokerGroupStatus {
         term: elected.map(|elected| elected.term),
         commit_index: elected.map(|elected| elected.commit_index),
         applied_index: elected.map(|elected| elected.applied_index),
+        epoch: failover::epoch(group),
+        in_sync_set: failover::in_sync_set(group),
+        last_election: failover::last_election(group),
     }
 }
 
@@ -918,7 +945,7 @@ fn broker_status(
         name: names::broker_name(&plan.cluster.broker.name_prefix, wanted.group),
         pod: wanted.pod.clone(),
         role: standing.and_then(|standing| standing.role),
-        broker_id: match configured_role(plan.cluster.mode, wanted.ordinal) {
+        broker_id: match configured_role(&plan.cluster, wanted.group, wanted.ordinal) {
             Some(BrokerStatusRole::Master | BrokerStatusRole::Slave) => {
                 Some(i64::from(wanted.ordinal))
             }

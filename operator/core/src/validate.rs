@@ -3,6 +3,7 @@
 //! It also repeats the rules of the API server, because the laptop runner has no API server, and an
 //! old definition may be installed.
 
+mod failover;
 mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::failover::{FailoverSettings, FailoverStage};
 pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
     AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
@@ -77,6 +79,7 @@ pub struct ValidatedClusterSpec {
     pub broker: ValidatedBrokerSpec,
     pub console: Option<ValidatedConsoleSpec>,
     pub security: SecuritySettings,
+    pub failover: FailoverSettings,
     pub pull_policy: PullPolicy,
     pub paused: bool,
     pub hibernated: bool,
@@ -225,6 +228,7 @@ const MAX_KEY_BYTES: usize = 128;
 
 const IDENTITY: &str = "the operator, which gives every broker its identity";
 const MODE: &str = "spec.mode";
+const FAILOVER: &str = "spec.broker.failover";
 const NETWORK: &str = "the operator, whose Services and probes depend on it";
 const STORAGE: &str = "spec.broker.storage and the operator, which mounts the volume";
 const DISCOVERY: &str = "the operator, which gives every broker the name servers of this cluster";
@@ -244,8 +248,8 @@ const BROKER_OWNED: &[(&str, &str)] = &[
     ("dLegerPeers", MODE),
     ("dLegerSelfId", MODE),
     ("duplicationEnable", MODE),
-    ("enableControllerMode", MODE),
-    ("controllerAddr", MODE),
+    ("enableControllerMode", FAILOVER),
+    ("controllerAddr", FAILOVER),
     ("namesrvAddr", DISCOVERY),
     ("fetchNamesrvAddrByAddressServer", DISCOVERY),
     ("fetchNameSrvAddrByDnsLookup", DISCOVERY),
@@ -282,7 +286,7 @@ const NAME_SERVER_OWNED: &[(&str, &str)] = &[
     ("kvConfigPath", NAMESRV_STORAGE),
     ("configStorePath", NAMESRV_STORAGE),
     ("rocketmqHome", NAMESRV_STORAGE),
-    ("enableControllerInNamesrv", MODE),
+    ("enableControllerInNamesrv", FAILOVER),
 ];
 
 /// Checks a RocketCluster and fills in defaults. All mistakes are reported together.
@@ -300,10 +304,12 @@ pub fn validate(
     let cluster_name = spec.cluster_name.clone().unwrap_or_else(|| name.clone());
     check_rocketmq_name("spec.clusterName", &cluster_name, &mut problems);
 
-    let name_servers = spec
-        .name_server
-        .replicas
-        .unwrap_or_else(|| mode.default_name_servers());
+    let name_servers = match (spec.name_server.replicas, &spec.broker.failover) {
+        (Some(replicas), _) => replicas,
+        (None, Some(_)) => failover::CONTROLLER_COUNTS[0],
+        (None, None) => mode.default_name_servers(),
+    };
+    failover::check(spec, name_servers, &mut problems);
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
     let groups = check_groups(cluster, &mut problems);
     let replicas = check_replicas(spec, &mut problems);
@@ -411,6 +417,7 @@ pub fn validate(
             pod: with_defaults(&console.pod, defaults),
         }),
         security,
+        failover: FailoverSettings::from_spec(spec, name_servers),
         pull_policy: image.pull_policy.unwrap_or(defaults.pull_policy),
         paused: spec.paused,
         labels: spec.labels.clone(),
@@ -610,6 +617,15 @@ impl SpecFieldErrors {
     fn range(&mut self, path: &str, value: i32, max: i32) {
         if !(1..=max).contains(&value) {
             self.add(path, format!("must be from 1 to {max}, not {value}"));
+        }
+    }
+
+    /// Refuses those of the keys that are in `config`, because the field `owner` sets them.
+    fn owned_keys(&mut self, path: &str, config: &ConfigProperties, keys: &[&str], owner: &str) {
+        let given = |key: &&&str| config.0.keys().any(|given| given.eq_ignore_ascii_case(key));
+        for key in keys.iter().filter(given) {
+            let sentence = format!("{key} belongs to {owner}; take it out of config");
+            self.add(format!("{path}.{key}"), sentence);
         }
     }
 
@@ -815,19 +831,12 @@ fn check_security(
     security: &SecuritySettings,
     problems: &mut SpecFieldErrors,
 ) {
-    let mut refuse = |config: &ConfigProperties, path: &str, keys: &[&str], owner: &str| {
-        let given = |key: &&&str| config.0.keys().any(|given| given.eq_ignore_ascii_case(key));
-        for key in keys.iter().filter(given) {
-            let sentence = format!("{key} belongs to {owner}; take it out of config");
-            problems.add(format!("{path}.{key}"), sentence);
-        }
-    };
     let (of_brokers, of_name_servers) = (&spec.broker.config, &spec.name_server.config);
     if security.authentication.is_some() {
         let owner = "spec.security.authentication";
-        refuse(
-            of_brokers,
+        problems.owned_keys(
             "spec.broker.config",
+            of_brokers,
             &AUTHENTICATION_KEYS,
             owner,
         );
@@ -836,8 +845,8 @@ fn check_security(
         return;
     }
     let owner = "spec.security.tls";
-    refuse(of_brokers, "spec.broker.config", &TLS_KEYS, owner);
-    refuse(of_name_servers, "spec.nameServer.config", &TLS_KEYS, owner);
+    problems.owned_keys("spec.broker.config", of_brokers, &TLS_KEYS, owner);
+    problems.owned_keys("spec.nameServer.config", of_name_servers, &TLS_KEYS, owner);
     let asked = spec
         .security
         .as_ref()

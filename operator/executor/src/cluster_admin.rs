@@ -11,6 +11,7 @@ use std::time::Duration;
 use admin::AdminClient;
 use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
+use operator_core::build::{ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE};
 use operator_core::keys;
 use operator_core::plan::scaling::PlannedMetadataCopy;
 use operator_core::plan::{
@@ -19,6 +20,7 @@ use operator_core::plan::{
 };
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG};
+use protocol::controller::admin::CleanControllerBrokerDataRequestHeader;
 use remoting::client::{ClientConfig, RemotingClient};
 
 use crate::backup_agent;
@@ -50,7 +52,8 @@ pub struct BrokerToInspect {
     /// `ip:port`
     pub address: String,
     pub broker_name: String,
-    /// The broker id that follows from the pod's ordinal; `None` in a dledger group.
+    /// The broker id that follows from the pod's ordinal; `None` in a dledger group. It does not
+    /// count for a broker in controller mode.
     pub broker_id: Option<i64>,
     pub copies: ReplicationQuery,
     /// `advertisedHost` in its file, which is different for each broker.
@@ -116,10 +119,12 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         addresses: &BTreeMap<String, String>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Asks the leader at `ip:port` to change the members of its group.
+    /// Asks the dledger leader or name server at `ip:port` to change the members of this group, or
+    /// their roles.
     async fn change_members(
         &self,
         leader: &str,
+        group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError>;
 }
@@ -314,6 +319,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
     async fn change_members(
         &self,
         leader: &str,
+        group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError> {
         let asked = match change {
@@ -327,6 +333,17 @@ impl ClusterAdmin for RemotingClusterAdmin {
             PlannedMembershipChange::Remove { id } => {
                 self.admin.dledger_remove_member(leader, id).await
             }
+            PlannedMembershipChange::Promote { id, .. } => {
+                let promoted = self.through(leader).promote(group, Some(*id), false).await;
+                promoted.map(drop)
+            }
+            PlannedMembershipChange::Forget => {
+                let fields = CleanControllerBrokerDataRequestHeader {
+                    broker_name: group.to_owned(),
+                    ..Default::default()
+                };
+                self.through(leader).clean_broker_metadata(&fields).await
+            }
         };
         Ok(asked?)
     }
@@ -337,6 +354,7 @@ pub fn is_master(replication: &ReplicationStatus) -> bool {
     match replication {
         ReplicationStatus::Master { .. } => true,
         ReplicationStatus::Member(member) => member.leads,
+        ReplicationStatus::Failover(member) => member.is_master,
         ReplicationStatus::Slave { .. } | ReplicationStatus::Unknown => false,
     }
 }
@@ -348,6 +366,11 @@ impl RemotingClusterAdmin {
     ) -> Option<(ObservedServerStatus, ClusterInfo)> {
         let config = self.admin.name_server_config(&target.address).await.ok()?;
         let table = self.admin.cluster_info_of(&target.address).await.ok()?;
+        let controller = if is_on(&config, ENABLE_CONTROLLER) {
+            self.through(&target.address).controller_groups().await.ok()
+        } else {
+            None
+        };
         let config_hash = config
             .get("configHash")
             .filter(|hash| !hash.is_empty())
@@ -355,10 +378,16 @@ impl RemotingClusterAdmin {
         Some((
             ObservedServerStatus {
                 config_hash,
+                controller,
                 ..ObservedServerStatus::default()
             },
             table,
         ))
+    }
+
+    /// A client for requests that this name server passes on to the controller's leader.
+    fn through(&self, name_server: &str) -> AdminClient {
+        AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }
 
     async fn broker(
@@ -371,7 +400,15 @@ impl RemotingClusterAdmin {
             return None;
         }
         let runtime = self.admin.broker_runtime_info(&target.address).await.ok()?;
+        // While failover is turned on or off, only the broker knows its mode.
+        let has_failover = is_on(&config.values, ENABLE_CONTROLLER_MODE);
         let replication = match target.copies {
+            _ if has_failover => {
+                let status = self.admin.failover_status(&target.address).await.ok();
+                status.map_or(ReplicationStatus::Unknown, |status| {
+                    ReplicationStatus::Failover(Box::new(status))
+                })
+            }
             ReplicationQuery::None => ReplicationStatus::Unknown,
             ReplicationQuery::Slaves => {
                 let status = self.admin.ha_status(&target.address).await.ok();
@@ -394,7 +431,7 @@ impl RemotingClusterAdmin {
             .iter()
             .map(|table| registered_broker_id(table, target))
             .collect();
-        let expected = |id: &Option<i64>| match target.broker_id {
+        let expected = |id: &Option<i64>| match target.broker_id.filter(|_| !has_failover) {
             Some(wanted) => *id == Some(wanted),
             None => id.is_some(),
         };
@@ -414,6 +451,10 @@ impl RemotingClusterAdmin {
             ..ObservedServerStatus::default()
         })
     }
+}
+
+fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
+    config.get(key).is_some_and(|value| value == "true")
 }
 
 /// Whether the response came from this broker. After a pod is gone, another one may have its

@@ -4,7 +4,8 @@
 
 use operator_core::build::{BROKER_PORT, NAME_SERVER_PORT};
 use operator_core::plan::{
-    BrokerConfigUpdate, ObservedCluster, PlannedMembershipStep, ReconcilePlan, RejectedSpecChange,
+    BrokerConfigUpdate, ObservedCluster, PlannedMembershipChange, PlannedMembershipStep,
+    ReconcilePlan, RejectedSpecChange,
 };
 use operator_core::ports::host_port;
 use operator_core::{access, names};
@@ -76,15 +77,19 @@ impl ReconcilePlanExecutor<'_> {
             .address(leader)
             .ok_or_else(|| format!("{leader} has no address"))?;
         self.admin
-            .change_members(&address, change)
+            .change_members(&address, &step.group, change)
             .await
             .map_err(|e| format!("{leader} has not changed the members yet ({change}): {e}"))?;
         let note = format!("{} {change}: {}", step.group, step.why);
         let namespace = &self.plan.cluster.namespace;
         tracing::info!(namespace, note, "members change");
+        let (reason, action) = match change {
+            PlannedMembershipChange::Promote { .. } => ("Switchover", "Promote"),
+            _ => ("ChangingMembers", "Scale"),
+        };
         Ok(ClusterEvent {
-            reason: "ChangingMembers",
-            action: "Scale",
+            reason,
+            action,
             note,
         })
     }

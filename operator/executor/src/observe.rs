@@ -1,12 +1,10 @@
 //! Adds the reports of the servers to what is known of a cluster's pods.
 
 use operator_core::api::ClusterMode;
-use operator_core::build::{
-    BACKUP_PORT, BROKER_PORT, ClusterComponent, NAME_SERVER_PORT, configured_role,
-};
+use operator_core::build::{BACKUP_PORT, BROKER_PORT, ClusterComponent, NAME_SERVER_PORT};
 use operator_core::names;
 use operator_core::plan::scaling::required_reports;
-use operator_core::plan::{ObservedCluster, desired_pods};
+use operator_core::plan::{ObservedCluster, desired_pods, recorded_controllers};
 use operator_core::ports::host_port;
 use operator_core::validate::ValidatedClusterSpec;
 
@@ -51,8 +49,7 @@ pub async fn observe(
             ClusterComponent::Broker => request.brokers.push(BrokerToInspect {
                 address: host_port(ip, port.unwrap_or(BROKER_PORT)),
                 broker_name: names::broker_name(&cluster.broker.name_prefix, wanted.group),
-                broker_id: configured_role(cluster.mode, wanted.ordinal)
-                    .map(|_| i64::from(wanted.ordinal)),
+                broker_id: (cluster.mode != ClusterMode::DLedger).then_some(wanted.ordinal.into()),
                 copies,
                 advertised_host: names::service_host(&wanted.pod, &cluster.namespace),
                 registered_address: observed
@@ -74,13 +71,16 @@ pub async fn observe(
     }
 }
 
-/// The cluster with all existing groups and brokers, also those that the spec no longer contains.
-/// The plan may still need them.
+/// The cluster with all existing groups, brokers and members of the controller, also those that
+/// the spec no longer contains. The plan may still need them.
 pub fn with_existing_brokers(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> ValidatedClusterSpec {
     let mut all = cluster.clone();
+    if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
+        all.name_server.replicas = all.name_server.replicas.max(controllers);
+    }
     let groups = observed.groups().map(|group| group + 1);
     all.broker.groups = groups
         .fold(all.broker.groups, i32::max)

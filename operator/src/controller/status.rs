@@ -177,13 +177,24 @@ where
     }
 }
 
-/// Sends an event when `Ready` changes, and for each new problem that the user has to solve.
+/// Sends an event for each election, when `Ready` changes, and for each new problem that the user
+/// has to solve.
 async fn record_transitions(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     before: Option<&RocketClusterStatus>,
     after: &RocketClusterStatus,
 ) {
+    for (note, is_planned) in status::new_elections(before, after) {
+        let type_ = if is_planned {
+            EventType::Normal
+        } else {
+            EventType::Warning
+        };
+        context
+            .record_event(&reference(cluster), type_, "MasterElected", "Elect", &note)
+            .await;
+    }
     for condition in &after.conditions {
         let old = before.and_then(|status| {
             status

@@ -1,5 +1,6 @@
 //! Complete reconciles against the simulated Kubernetes in `fixtures`.
 
+mod failover;
 mod fleet;
 mod scaling;
 mod security;

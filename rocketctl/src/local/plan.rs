@@ -13,7 +13,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use operator_core::build::{
-    DesiredKubeObjects, LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
+    CONTROLLER_ADDRESSES, CONTROLLER_PEERS, DesiredKubeObjects, ENABLE_CONTROLLER_MODE,
+    LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
 };
 use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 
@@ -252,7 +253,8 @@ fn port_named(
 
 /// The role according to a broker's file.
 fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
-    if config.get(ENABLE_ELECTION) == Some("true") {
+    let is_on = |key| config.get(key) == Some("true");
+    if is_on(ENABLE_ELECTION) || is_on(ENABLE_CONTROLLER_MODE) {
         ConfiguredBrokerRole::Elected
     } else if config.get("brokerRole") == Some("SLAVE") {
         ConfiguredBrokerRole::Slave
@@ -296,7 +298,15 @@ fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
         .collect()
 }
 
-/// The same with local addresses.
+/// The reverse of [`members_of`].
+fn peer_list(members: &BTreeMap<String, String>) -> String {
+    let peers = members
+        .iter()
+        .map(|(id, address)| format!("{id}-{address}"));
+    Vec::from_iter(peers).join(";")
+}
+
+/// The members with local addresses.
 fn local_members(
     peers: &str,
     placed: &[LocalPodWithAddress<'_>],
@@ -354,13 +364,10 @@ fn make_pod(
         }
     }
     let directories = mounts.values().cloned().collect();
-    let config = match (pod.program, objects.config_of(&pod.name)) {
-        (ServerKind::Broker, Some(text)) => Some(
-            Properties::parse(text.as_bytes())
-                .with_context(|| format!("the configuration of {}", pod.name))?,
-        ),
-        _ => None,
-    };
+    let config = (objects.config_of(&pod.name))
+        .map(|text| Properties::parse(text.as_bytes()))
+        .transpose()
+        .with_context(|| format!("the configuration of {}", pod.name))?;
 
     let (http, _) = port_named(container, probe_port(container), addresses, pod.place)?;
     let (remoting, _) = port_named(container, "remoting", addresses, pod.place)?;
@@ -388,6 +395,16 @@ fn make_pod(
         // A host name cannot contain a port, so on a single address the lists contain addresses.
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
+        if let Some(text) = told(CONTROLLER_PEERS) {
+            let peers = local_members(text, placed, addresses).context(CONTROLLER_PEERS)?;
+            env.insert(environment_name(CONTROLLER_PEERS), peer_list(&peers));
+        }
+        if let Some(text) = told(CONTROLLER_ADDRESSES) {
+            let local = |target| Ok(local_address(target, placed, addresses)?.to_string());
+            let list: Result<Vec<String>> = text.split(';').map(local).collect();
+            let list = list.context(CONTROLLER_ADDRESSES)?.join(";");
+            env.insert(environment_name(CONTROLLER_ADDRESSES), list);
+        }
         if pod.program == ServerKind::Broker {
             // The VIP channel port is always two below the main port. Each pod's block of ports has
             // room for that.
@@ -412,15 +429,13 @@ fn make_pod(
                     .count();
                 let existing = Vec::from_iter(text.split(';').take(size)).join(";");
                 members = local_members(&existing, placed, addresses).with_context(peers)?;
-                let list: Vec<String> = members
-                    .iter()
-                    .map(|(id, address)| format!("{id}-{address}"))
-                    .collect();
-                env.insert(environment_name(PEERS), list.join(";"));
+                env.insert(environment_name(PEERS), peer_list(&members));
             }
         }
     }
-    let duty = config.as_ref().map(configured_role);
+    let duty = (config.as_ref())
+        .filter(|_| pod.program == ServerKind::Broker)
+        .map(configured_role);
     Ok(LocalPod {
         name: pod.name.clone(),
         program: pod.program,

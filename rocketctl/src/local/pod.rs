@@ -70,6 +70,7 @@ pub(crate) async fn supervise(
                     p.since = now_ms();
                     p.ready_after_ms = None;
                     p.revision = revision;
+                    p.duty = pod.duty;
                     p.address = pod.address.to_string();
                 });
                 match monitor(&mut child, &pod, revision, &mut desired, &status_store).await {

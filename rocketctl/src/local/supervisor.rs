@@ -294,8 +294,8 @@ impl LocalClusterSupervisor {
 
 const LAST_TO_STOP: u8 = 2;
 
-/// Pods of one stage stop at the same time. The members of a dledger group are in one stage,
-/// because their leader may change at any moment.
+/// Pods of one stage stop at the same time. The members of a group that elects its master are in
+/// one stage, because the master may change at any moment.
 fn shutdown_stage(pod: &LocalPod) -> u8 {
     match pod.duty {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,

@@ -757,5 +757,16 @@ mod tests {
         assert!(other.join("").contains("dledger"), "{other:?}");
         let fewer = "{mode: multi-master, broker: {groups: 1}}";
         assert!(parse(&cluster(fewer), Some(&old)).is_ok());
+        let failover = |name_server: &str| {
+            cluster(&format!(
+                "{{mode: 2m-2s-sync, nameServer: {name_server}, broker: {{failover: {{}}}}}}"
+            ))
+        };
+        let three = parse(&failover("{}"), Some(&old)).unwrap().value;
+        assert!(parse(&failover("{replicas: 3}"), Some(&three)).is_ok());
+        let five = parse(&failover("{replicas: 5}"), Some(&three))
+            .err()
+            .unwrap();
+        assert!(five.join("").contains("cannot be changed"), "{five:?}");
     }
 }

@@ -15,7 +15,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use operator_core::validate::BrokerGroupCloseReason;
+use operator_core::validate::{BrokerGroupCloseReason, FailoverSettings};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -160,6 +160,15 @@ impl LocalClusterDir {
 
     pub(crate) fn write_groups(&self, groups: &[Option<BrokerGroupCloseReason>]) -> Result<()> {
         self.replace("groups.json", &serde_json::to_vec(groups)?)
+    }
+
+    /// How far failover had come in the last run.
+    pub(crate) fn failover(&self) -> Result<FailoverSettings> {
+        Ok(self.read_json("failover.json")?.unwrap_or_default())
+    }
+
+    pub(crate) fn write_failover(&self, failover: &FailoverSettings) -> Result<()> {
+        self.replace("failover.json", &serde_json::to_vec(failover)?)
     }
 
     pub(crate) fn addresses(&self) -> Result<Option<LocalPodAddresses>> {

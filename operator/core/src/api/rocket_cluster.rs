@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::access::ExternalAccessSpec;
 use super::backup::{BackupSpec, RestoreSpec};
 use super::console::ConsoleSpec;
+use super::failover::FailoverSpec;
 use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
 use super::security::SecuritySpec;
@@ -57,7 +58,7 @@ pub const MAX_NAME_LENGTH: usize = 41;
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.readyBrokers", description = "registered brokers / requested brokers"),
     printcolumn(name = "NameServers", type_ = "string", json_path = ".status.readyNameServers", description = "ready name servers / requested name servers"),
     printcolumn(name = "Masters", type_ = "string", json_path = ".status.masters", priority = 1, description = "pods that accept sends"),
-    printcolumn(name = "Terms", type_ = "string", json_path = ".status.terms", priority = 1, description = "election terms of the leaders, in dledger"),
+    printcolumn(name = "Terms", type_ = "string", json_path = ".status.terms", priority = 1, description = "election terms of the leaders in dledger, epochs with failover"),
     printcolumn(name = "InSync", type_ = "string", json_path = ".status.inSync", priority = 1, description = "brokers that have everything their master has"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].reason", priority = 1),
     printcolumn(name = "Address", type_ = "string", json_path = ".status.nameServers.address", priority = 1, description = "name-server address for clients"),
@@ -82,6 +83,14 @@ pub const MAX_NAME_LENGTH: usize = 41;
         .message("2m-2s-async and 2m-2s-sync need a slave: replicasPerGroup of 2 or more"),
     validation = Rule::new("self.mode != 'dledger' || !has(self.broker) || !has(self.broker.replicasPerGroup) || (self.broker.replicasPerGroup >= 3 && self.broker.replicasPerGroup % 2 == 1)")
         .message("a dledger group elects by majority: replicasPerGroup must be odd, 3 or more"),
+    validation = Rule::new("!has(self.broker) || !has(self.broker.failover) || self.mode in ['2m-2s-async', '2m-2s-sync']")
+        .message("spec.broker.failover promotes a slave, so it needs mode 2m-2s-async or 2m-2s-sync; a dledger group elects its master without it"),
+    validation = Rule::new("!has(self.broker) || !has(self.broker.failover) || !has(self.broker.failover.dataDurability) || self.mode == '2m-2s-sync'")
+        .message("spec.broker.failover.dataDurability is for mode 2m-2s-sync, in which sends wait for a slave: remove it, or change the mode"),
+    validation = Rule::new("!has(self.broker) || !has(self.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) in [3, 5]")
+        .message("with spec.broker.failover a majority of the name servers elects the masters, and it must survive the loss of one: set nameServer.replicas to 3 or 5"),
+    validation = Rule::new("!has(self.broker) || !has(self.broker.failover) || !has(oldSelf.broker) || !has(oldSelf.broker.failover) || (has(self.nameServer) && has(self.nameServer.replicas) ? self.nameServer.replicas : 3) == (has(oldSelf.nameServer) && has(oldSelf.nameServer.replicas) ? oldSelf.nameServer.replicas : 3)")
+        .message("nameServer.replicas cannot be changed while the name servers elect the masters: remove spec.broker.failover first, and add it again afterwards"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
@@ -233,8 +242,8 @@ impl JsonSchema for ConfigProperties {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NameServerSpec {
-    /// Number of name servers. Default: 1 in single-master, else 2. Brokers need no restart after a
-    /// change.
+    /// Number of name servers. Default: 1 in single-master, 3 with broker.failover, else 2. Brokers
+    /// need no restart after a change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas: Option<i32>,
@@ -281,6 +290,11 @@ pub struct BrokerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas_per_group: Option<i32>,
+    /// In 2m-2s-async and 2m-2s-sync: the name servers promote a slave when its master is lost;
+    /// `failover: {}` is enough. It needs 3 or 5 name servers. Adding or removing it stops one
+    /// group after the other for a moment. Default: the first broker of a group is always master.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverSpec>,
     /// Pods of brokers that take no new messages, for example because of a bad disk. Consumers
     /// still read from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -318,6 +332,7 @@ impl Default for BrokerSpec {
             scale_in: ScaleInSpec::default(),
             rebalance_topics: Vec::new(),
             replicas_per_group: None,
+            failover: None,
             fenced: Vec::new(),
             name_prefix: default_name_prefix(),
             config: ConfigProperties::default(),

@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::console::ConsoleStatus;
+use super::failover::ElectionStatus;
 use super::scaling::ScaleInStatus;
 
 /// The status of a RocketCluster, written by the operator.
@@ -68,7 +69,7 @@ pub struct RocketClusterStatus {
     /// The pods that accept sends; only the first few.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub masters: Option<String>,
-    /// The election terms of these pods (dledger), in the same order.
+    /// The election terms of these pods (dledger) or their epochs (failover), in the same order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terms: Option<String>,
     /// `4/4`: brokers that have everything their master has, of all brokers in groups with copies.
@@ -147,6 +148,15 @@ pub struct BrokerGroupStatus {
     /// The last entry that the master has applied (dledger).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied_index: Option<i64>,
+    /// The number of the last election (failover).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<i64>,
+    /// The pods that may become master without a loss, including the master (failover).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_sync_set: Vec<String>,
+    /// The last election (failover).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_election: Option<ElectionStatus>,
 }
 
 /// Something that the cluster is waiting for. If it takes longer than five minutes, the condition

@@ -8,14 +8,14 @@ use config::properties::DYNAMIC_MARK;
 use super::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT,
     BROKER_RAFT_PORT, DATA_DIR, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT,
-    STORE_DIR, configured_role, names,
+    STORE_DIR, configured_role, failover, names,
 };
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
 
-/// `namesrv.conf` of every name server of a cluster.
-pub fn name_server_conf(cluster: &ValidatedClusterSpec) -> String {
+/// `namesrv.conf` of one name server.
+pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String {
     let mut pairs = vec![
         ("listenPort".to_owned(), NAME_SERVER_PORT.to_string()),
         ("httpPort".to_owned(), NAME_SERVER_HTTP_PORT.to_string()),
@@ -44,6 +44,7 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec) -> String {
             .iter()
             .map(|(key, value)| (key.clone(), value.clone())),
     );
+    pairs.extend(failover::name_server_keys(cluster, ordinal));
     write_properties(&pairs)
 }
 
@@ -65,7 +66,8 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
         ("brokerClusterName".to_owned(), cluster.cluster_name.clone()),
         ("brokerName".to_owned(), broker_name.clone()),
     ];
-    match configured_role(cluster.mode, ordinal) {
+    let role = configured_role(cluster, group, ordinal);
+    match role {
         Some(role) => {
             let in_file = match (role, cluster.mode) {
                 (BrokerStatusRole::Slave, _) => "SLAVE",
@@ -74,6 +76,9 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
             };
             pairs.push(("brokerId".to_owned(), ordinal.to_string()));
             pairs.push(("brokerRole".to_owned(), in_file.to_owned()));
+        }
+        None if cluster.mode != ClusterMode::DLedger => {
+            pairs.extend(failover::broker_keys(cluster, ordinal));
         }
         None => {
             pairs.push(("enableDLegerCommitLog".to_owned(), "true".to_owned()));
@@ -103,7 +108,7 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
     if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }
-    if configured_role(cluster.mode, ordinal) == Some(BrokerStatusRole::Slave) {
+    if role == Some(BrokerStatusRole::Slave) {
         let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
         pairs.push((
             "haMasterAddress".to_owned(),
@@ -150,6 +155,7 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
     if closed || cluster.broker.fenced.contains(pod) {
         dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
     }
+    dynamic.extend(failover::broker_dynamic(cluster, pod));
     dynamic
 }
 

@@ -13,6 +13,7 @@ mod access;
 mod backup;
 pub(crate) mod config;
 pub(crate) mod console;
+pub(crate) mod failover;
 mod network_policy;
 mod pod;
 pub(crate) mod security;
@@ -26,6 +27,9 @@ pub(crate) use config::with_dynamic_part;
 pub use config::{
     PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, name_server_conf, raft_address,
     write_properties,
+};
+pub use failover::{
+    CONTROLLER_ADDRESSES, CONTROLLER_PEERS, ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE,
 };
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
@@ -44,6 +48,8 @@ use crate::validate::ValidatedClusterSpec;
 pub const NAME_SERVER_PORT: i32 = 9876;
 /// Port of the name servers for clients outside of the Kubernetes cluster.
 pub const NAME_SERVER_EXTERNAL_PORT: i32 = 9878;
+/// Port of the controller in the name servers, with failover.
+pub const CONTROLLER_PORT: i32 = 9879;
 /// Main port of a broker.
 pub const BROKER_PORT: i32 = 10911;
 /// Fast port of a broker, which serves everything but pulls.
@@ -98,6 +104,9 @@ pub const ANNOTATION_FILES: &str = "rocketcluster.io/config-files";
 pub const ANNOTATION_SIZE: &str = "rocketcluster.io/size";
 /// On the StatefulSet of a broker group that takes no new messages: why.
 pub const ANNOTATION_CLOSED: &str = "rocketcluster.io/closed";
+/// On the StatefulSet of a broker group: how far failover has come. On that of the name servers:
+/// how many of them host the controller.
+pub const ANNOTATION_FAILOVER: &str = "rocketcluster.io/failover";
 /// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without any
 /// check.
 pub const ANNOTATION_RESTART: &str = "rocketcluster.io/restart";
@@ -207,16 +216,11 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
     objects.services.extend(access::services(cluster));
     console::add(cluster, &mut objects);
     for (set, files) in objects.stateful_sets.iter_mut().zip(&objects.config_maps) {
-        let asked = match set
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|all| all.get(LABEL_GROUP))
-        {
-            None => &cluster.asked.name_server,
-            Some(_) => &cluster.asked.broker,
-        };
-        annotate_origin(set, files, asked, &cluster.operator_version);
+        let labels = set.metadata.labels.as_ref();
+        let group = labels.and_then(|all| all.get(LABEL_GROUP)?.parse().ok());
+        let asked = failover::spec_hash(cluster, group);
+        annotate_origin(set, files, &asked, &cluster.operator_version);
+        failover::annotate(cluster, group, set);
     }
     objects
 }
@@ -243,9 +247,14 @@ pub(crate) fn annotate_origin(
     annotations.extend(notes.map(|(name, value)| (name.to_owned(), value)));
 }
 
-/// The role of a broker by its ordinal; `None` in a dledger group, whose master is elected.
-pub fn configured_role(mode: ClusterMode, ordinal: i32) -> Option<BrokerStatusRole> {
-    match (mode, ordinal) {
+/// The role of a broker by its ordinal; `None` if the master of its group is elected.
+pub fn configured_role(
+    cluster: &ValidatedClusterSpec,
+    group: i32,
+    ordinal: i32,
+) -> Option<BrokerStatusRole> {
+    match (cluster.mode, ordinal) {
+        _ if cluster.failover.applies_to(group, ordinal) => None,
         (ClusterMode::DLedger, _) => None,
         (_, 0) => Some(BrokerStatusRole::Master),
         _ => Some(BrokerStatusRole::Slave),
@@ -258,6 +267,11 @@ pub(crate) fn replication_port(mode: ClusterMode) -> (&'static str, i32) {
         ClusterMode::DLedger => ("raft", BROKER_RAFT_PORT),
         _ => ("ha", BROKER_HA_PORT),
     }
+}
+
+/// The port of the controller with its name, if the name servers host one.
+fn controller_port(cluster: &ValidatedClusterSpec) -> Option<(&'static str, i32)> {
+    (cluster.failover.controllers).map(|_| ("controller", CONTROLLER_PORT))
 }
 
 /// Labels with the cluster and the purpose of an object.
@@ -373,7 +387,7 @@ fn name_server_config_map(cluster: &ValidatedClusterSpec) -> ConfigMap {
         .map(|ordinal| {
             (
                 format!("{}.conf", names::name_server_pod(&cluster.name, ordinal)),
-                name_server_conf(cluster),
+                name_server_conf(cluster, ordinal),
             )
         })
         .collect();
@@ -464,6 +478,11 @@ fn name_server_service(cluster: &ValidatedClusterSpec) -> Service {
 /// The Service for brokers. It also contains name servers that are not ready, because a new name
 /// server is ready only when brokers have registered.
 fn name_server_nodes_service(cluster: &ValidatedClusterSpec) -> Service {
+    let mut open = vec![
+        ("remoting", NAME_SERVER_PORT),
+        ("http", NAME_SERVER_HTTP_PORT),
+    ];
+    open.extend(controller_port(cluster));
     Service {
         metadata: meta(
             cluster,
@@ -480,10 +499,7 @@ fn name_server_nodes_service(cluster: &ValidatedClusterSpec) -> Service {
                 Some(ClusterComponent::NameServer),
                 None,
             )),
-            ports: Some(ports(&[
-                ("remoting", NAME_SERVER_PORT),
-                ("http", NAME_SERVER_HTTP_PORT),
-            ])),
+            ports: Some(ports(&open)),
             ..ServiceSpec::default()
         }),
         ..Service::default()

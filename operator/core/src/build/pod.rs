@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::iter;
 
+use config::properties::environment_name;
 use k8s_openapi::api::core::v1::{
     Affinity, Capabilities, ConfigMapVolumeSource, Container, ContainerPort, EnvVar, EnvVarSource,
     HTTPGetAction, ObjectFieldSelector, PodAffinityTerm, PodAntiAffinity, PodSecurityContext,
@@ -18,7 +19,7 @@ use super::{
     security, selector,
 };
 use crate::api::{self, AntiAffinity};
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
@@ -106,6 +107,12 @@ pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
 fn container(pod: &PodTemplateParams<'_>) -> Container {
     let is_console = pod.component == ClusterComponent::Console;
     let mut env = vec![pod_name()];
+    // Members reach each other without Service and DNS. A refused connection then means that the
+    // process is gone, and no cache has the address of a new master's former pod.
+    let has_failover = |group| matches!(pod.cluster.failover.stage(group), FailoverStage::On(_));
+    if pod.group.is_some_and(has_failover) {
+        env.push(from_field(&environment_name("brokerIP2"), "status.podIP"));
+    }
     // A user may give the console another user.
     let given = |name: &String| pod.overrides.env.iter().any(|env| env.name == *name);
     let of_security = security::environment(pod.cluster, pod.component);
@@ -183,12 +190,16 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
 
 /// The environment variable with the name of the pod.
 pub(super) fn pod_name() -> EnvVar {
+    from_field("POD_NAME", "metadata.name")
+}
+
+fn from_field(name: &str, path: &str) -> EnvVar {
     EnvVar {
-        name: "POD_NAME".to_owned(),
+        name: name.to_owned(),
         value_from: Some(EnvVarSource {
             field_ref: Some(ObjectFieldSelector {
                 api_version: Some("v1".to_owned()),
-                field_path: "metadata.name".to_owned(),
+                field_path: path.to_owned(),
             }),
             ..EnvVarSource::default()
         }),

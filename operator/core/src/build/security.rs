@@ -87,6 +87,13 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     arguments
 }
 
+/// Whether the name servers host a controller that knows the brokers' user, and asks for it.
+pub(super) fn controller_signs(cluster: &ValidatedClusterSpec) -> bool {
+    cluster.security.authentication.is_some()
+        && cluster.failover.controllers.is_some()
+        && !cluster.failover.has_unsigned_brokers
+}
+
 /// The variables with users, and for the console also with the place of the certificates.
 pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
@@ -94,6 +101,9 @@ pub(super) fn environment(
 ) -> Vec<EnvVar> {
     // The names follow from those of the keys, as in `config::properties::environment_name`.
     let pairs: &[(&str, &str)] = match (cluster.security.authentication, component) {
+        (_, ClusterComponent::NameServer) if controller_signs(cluster) => {
+            &[(ENV_SIGNING_CREDENTIALS, BROKERS_USER)]
+        }
         (None, _) | (_, ClusterComponent::NameServer) => &[],
         // People bring their own users.
         (_, ClusterComponent::Console)
@@ -118,7 +128,7 @@ pub(super) fn environment(
         .iter()
         .map(|(name, key)| from_secret(cluster, signs.with, name, key))
         .collect();
-    if let (Some(other), ClusterComponent::Broker, false) =
+    if let (Some(other), ClusterComponent::Broker | ClusterComponent::NameServer, false) =
         (signs.knows, component, pairs.is_empty())
     {
         variables.push(from_secret(

@@ -15,8 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use super::{
     ANNOTATION_CLOSED, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT,
     BROKER_VIP_PORT, CLAIM, CONFIG_DIR, ClusterComponent, NAME_SERVER_EXTERNAL_PORT,
-    NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, meta, names, pod, replication_port, security,
-    selector,
+    NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, controller_port, meta, names, pod, replication_port,
+    security, selector,
 };
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
@@ -29,6 +29,14 @@ const BROKER_GRACE_EXTRA_SECONDS: i64 = 60;
 
 pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
     let spec = &cluster.name_server;
+    let mut ports = vec![
+        ("remoting", NAME_SERVER_PORT),
+        ("http", NAME_SERVER_HTTP_PORT),
+    ];
+    if cluster.access.is_some() {
+        ports.push(("external", NAME_SERVER_EXTERNAL_PORT));
+    }
+    ports.extend(controller_port(cluster));
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::NameServer,
@@ -36,17 +44,7 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         config_map: Some(names::name_server(&cluster.name)),
         args: arguments(cluster),
         image: &spec.image,
-        ports: match cluster.access {
-            None => &[
-                ("remoting", NAME_SERVER_PORT),
-                ("http", NAME_SERVER_HTTP_PORT),
-            ],
-            Some(_) => &[
-                ("remoting", NAME_SERVER_PORT),
-                ("http", NAME_SERVER_HTTP_PORT),
-                ("external", NAME_SERVER_EXTERNAL_PORT),
-            ],
-        },
+        ports: &ports,
         grace_seconds: NAME_SERVER_GRACE_SECONDS,
         resources: spec
             .resources

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::failover::changes_mode;
 use super::{BrokerConfigUpdate, ObservedCluster, desired_pods};
 use crate::build::{
     ANNOTATION_DYNAMIC_KEYS, ClusterComponent, DesiredKubeObjects, broker_dynamic, dynamic_keys,
@@ -35,7 +36,7 @@ pub(super) fn configure(
         let dropped = given.iter().filter(|key| !wanted.contains_key(*key));
         let reported = observed
             .pod(&place.pod)
-            .filter(|pod| !pod.terminating)
+            .filter(|pod| !pod.terminating && !changes_mode(cluster, &place, pod))
             .and_then(|pod| pod.server.as_ref());
         let Some(report) = reported else {
             // It may still have the value that it was given.

@@ -1,11 +1,15 @@
 //! The observed state of a broker group: which broker accepts sends, and how far the others are
 //! behind.
 
+use std::collections::BTreeMap;
+
+use protocol::controller::{GroupState, MemberActivity, MemberId, MemberStatus};
+
 use super::{ObservedCluster, ObservedPod, ObservedRaftMember, ReplicationStatus};
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::configured_role;
 use crate::names;
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// A broker counts as caught up if it is at most this many bytes behind its master. This is the
 /// broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB) plus the same again, because the
@@ -18,7 +22,7 @@ pub const MAX_LAG_BYTES: i64 = 16 << 20;
 pub struct ObservedReplica {
     pub pod: String,
     pub ordinal: i32,
-    /// `None` while a dledger group has no leader, or if the pod does not answer.
+    /// `None` while no master is elected, or if the pod does not answer.
     pub role: Option<BrokerStatusRole>,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
@@ -44,6 +48,23 @@ pub struct ObservedBrokerGroup {
     pub commit_offset: Option<i64>,
     /// The report of the leader, in a dledger group.
     pub elected: Option<ObservedRaftGroup>,
+    /// The reports of the members, in a group with failover.
+    pub failover: Option<ObservedFailoverGroup>,
+}
+
+/// A group whose master the name servers elect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObservedFailoverGroup {
+    /// The newest state that a member or the controller knows; `None` before the first election.
+    pub state: Option<GroupState>,
+    /// The pod of each member.
+    pub pods: BTreeMap<MemberId, String>,
+    /// The master reaches the controller.
+    pub has_controller: bool,
+    /// The master refuses sends, because no slave is in sync.
+    pub refuses_sends: bool,
+    /// Why there is no master, and the remedy.
+    pub problem: Option<String>,
 }
 
 /// The members of a dledger group that has a leader.
@@ -97,8 +118,10 @@ impl ObservedBrokerGroup {
         };
         if cluster.mode == ClusterMode::DLedger {
             seen.observe_members(cluster, &pods);
-        } else {
+        } else if cluster.failover.stage(group) == FailoverStage::Off {
             seen.observe_slaves(cluster, &pods);
+        } else {
+            seen.observe_failover(cluster, observed, &pods);
         }
         seen
     }
@@ -132,7 +155,7 @@ impl ObservedBrokerGroup {
             .map_or(ReplicationStatus::Unknown, |(_, pod)| replication(*pod));
         for (ordinal, pod) in pods {
             let mut broker = self.replica_state(cluster, *ordinal);
-            broker.role = configured_role(cluster.mode, *ordinal);
+            broker.role = configured_role(cluster, self.group, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             match (&master, broker.role) {
                 (ReplicationStatus::Master { .. }, Some(BrokerStatusRole::Master)) => {
@@ -163,6 +186,73 @@ impl ObservedBrokerGroup {
         };
         let first = pods.first().and_then(|(_, pod)| *pod).filter(serves);
         self.master = first.map(|pod| pod.name.clone());
+    }
+
+    fn observe_failover(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        observed: &ObservedCluster,
+        pods: &[(i32, Option<&ObservedPod>)],
+    ) {
+        let members = || pods.iter().filter_map(|(_, pod)| (*pod)?.failover_status());
+        let row = (observed.controller())
+            .and_then(|(_, rows)| rows.iter().find(|g| g.group == self.name));
+        // The controller is asked first, so a member may know a newer state.
+        let state = (members().filter_map(|member| member.state.as_ref()))
+            .chain(row.and_then(|row| row.state.as_ref()))
+            .max_by_key(|state| (state.epoch, state.version));
+        let is_current = |member: &MemberStatus| {
+            state.is_some_and(|state| state.epoch == member.report.seen_epoch)
+        };
+        // A master that was replaced may not know it yet.
+        let master = members().find(|member| member.is_master && is_current(member));
+        let mut ids = BTreeMap::new();
+        for (ordinal, pod) in pods {
+            let mut broker = self.replica_state(cluster, *ordinal);
+            broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
+            let own = pod.and_then(ObservedPod::failover_status);
+            // A store that comes from elsewhere brings its id along.
+            match own.map(|own| own.report.id).filter(|id| *id != 0) {
+                Some(id) => drop(ids.insert(id, broker.pod.clone())),
+                None => {
+                    let id = MemberId::from(ordinal.unsigned_abs()) + 1;
+                    ids.entry(id).or_insert_with(|| broker.pod.clone());
+                }
+            }
+            if let Some((master, state)) = master.zip(state) {
+                let leads = own.is_some_and(|own| own.report.id == master.report.id);
+                let follows = own.is_some_and(|own| {
+                    state.in_sync.contains(&own.report.id)
+                        && own.report.activity == MemberActivity::Following
+                        && own.report.is_trusted
+                        && is_current(own)
+                });
+                broker.role = own.map(|_| BrokerStatusRole::Slave);
+                broker.lag_bytes = own.and_then(|own| {
+                    master
+                        .report
+                        .end
+                        .saturating_sub(own.report.end)
+                        .try_into()
+                        .ok()
+                });
+                broker.in_sync = Some(leads || follows);
+                if leads {
+                    broker.role = Some(BrokerStatusRole::Master);
+                    self.master = Some(broker.pod.clone());
+                }
+            }
+            self.brokers.push(broker);
+        }
+        self.commit_offset = master.and_then(|master| master.report.end.try_into().ok());
+        self.failover = Some(ObservedFailoverGroup {
+            state: state.cloned(),
+            pods: ids,
+            has_controller: master.is_some_and(|master| master.has_controller),
+            refuses_sends: master.is_some_and(|master| master.refuses_sends),
+            problem: (row.and_then(|row| row.problem.clone()))
+                .or_else(|| members().find_map(|member| member.problem.clone())),
+        });
     }
 
     fn observe_members(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::Timestamp;
 use protocol::body::UnreadMessages;
+use protocol::controller::{GroupStatus, MemberStatus};
 
 use super::group::MAX_LAG_BYTES;
 use super::hibernate;
@@ -46,6 +47,12 @@ pub struct ObservedCluster {
 impl ObservedCluster {
     pub fn pod(&self, name: &str) -> Option<&ObservedPod> {
         self.pods.iter().find(|pod| pod.name == name)
+    }
+
+    /// The pod of a name server that reaches the controller's leader, with the leader's report.
+    pub fn controller(&self) -> Option<(&ObservedPod, &[GroupStatus])> {
+        let mut pods = self.pods.iter();
+        pods.find_map(|pod| Some((pod, pod.server.as_ref()?.controller.as_deref()?)))
     }
 
     pub(super) fn stateful_set(&self, name: &str) -> Option<&StatefulSet> {
@@ -120,6 +127,25 @@ pub struct ObservedPod {
     pub server: Option<ObservedServerStatus>,
 }
 
+impl ObservedPod {
+    /// The report of its broker, if that runs in controller mode.
+    pub fn failover_status(&self) -> Option<&MemberStatus> {
+        match &self.server.as_ref()?.replication {
+            ReplicationStatus::Failover(status) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Whether its broker runs in controller mode; `None` if it does not say.
+    pub(super) fn runs_failover(&self) -> Option<bool> {
+        match self.server.as_ref()?.replication {
+            ReplicationStatus::Unknown => None,
+            ReplicationStatus::Failover(_) => Some(true),
+            _ => Some(false),
+        }
+    }
+}
+
 /// How a user wants a pod to be restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodRestartUrgency {
@@ -154,6 +180,8 @@ pub struct ObservedServerStatus {
     pub unread: Option<UnreadMessages>,
     /// The order topics of a name server, if it was asked.
     pub order_topics: BTreeMap<String, String>,
+    /// The groups of the controller, on a name server that reaches its leader.
+    pub controller: Option<Vec<GroupStatus>>,
 }
 
 /// What a broker reports about its role and its group.
@@ -174,6 +202,8 @@ pub enum ReplicationStatus {
     },
     /// It is a member of a dledger group.
     Member(ObservedRaftMember),
+    /// It runs in controller mode.
+    Failover(Box<MemberStatus>),
 }
 
 /// A slave, as its master reports it.

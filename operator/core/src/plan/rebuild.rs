@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use super::group::ObservedBrokerGroup;
 use super::{
     DesiredPod, ObservedCluster, ObservedPod, PodAvailability, PodRestart, RejectedSpecChange,
-    RollingRestartPlan, check_healthy, desired_pods, quorum_blocker, target_revision,
+    RollingRestartPlan, check_healthy, desired_pods, failover, quorum_blocker, target_revision,
 };
 use crate::api::BrokerStatusRole;
 use crate::build::{ANNOTATION_REBUILD, ClusterComponent};
@@ -108,6 +108,10 @@ fn rebuild_blocker(
                 "it is the leader of {name}; `kubectl rocket drain {}` hands the leadership over",
                 wanted.pod
             ),
+            None if group.failover.is_some() => format!(
+                "it is the master of {name}; `kubectl rocket drain {}` lets a slave take over",
+                wanted.pod
+            ),
             None => format!("it is the master of {name}, from which the others copy"),
         });
     }
@@ -141,4 +145,5 @@ fn rebuild_blocker(
     elects
         .then(|| quorum_blocker(&group, wanted, pod))
         .flatten()
+        .or_else(|| failover::restart_blocker(&group, pod))
 }

@@ -1,7 +1,8 @@
 //! Changes the size of groups step by step, and the members of dledger groups.
 //!
 //! New slaves are added at once. Slaves are removed one by one, when the master runs with the
-//! current settings and the remaining slaves have caught up.
+//! current settings and the remaining slaves have caught up. With failover, a master that is to be
+//! removed or is fenced hands over first.
 //!
 //! Members of a dledger group are added and removed one at a time, because each change changes what
 //! a majority is. A new member is started, then added to the group, and it must catch up before the
@@ -11,13 +12,13 @@
 use super::group::{ObservedBrokerGroup, ObservedRaftGroup, describe_lag};
 use super::update::build_effective;
 use super::{
-    ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RejectedSpecChange, outdated,
-    target_revision,
+    ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RejectedSpecChange, failover,
+    outdated, target_revision,
 };
 use crate::api::ClusterMode;
 use crate::build::raft_address;
 use crate::names;
-use crate::validate::ValidatedClusterSpec;
+use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// The decisions about sizes.
 #[derive(Default)]
@@ -40,7 +41,11 @@ pub(super) fn plan_resize(
         };
         cluster.broker.staged.insert(group, live);
         let elects = cluster.mode == ClusterMode::DLedger;
-        let size = if !elects && wanted >= live {
+        let has_failover = cluster.failover.stage(group) != FailoverStage::Off;
+        let size = if has_failover && !cluster.failover.is_wanted() {
+            // Its first broker must become the master before anything else.
+            live
+        } else if !elects && !has_failover && wanted >= live {
             wanted
         } else if let Some(pod) = surplus_pod(cluster, observed, group, live) {
             if live != wanted {
@@ -56,6 +61,8 @@ pub(super) fn plan_resize(
             };
             if elects {
                 sizing.members(&mut staged)
+            } else if has_failover {
+                sizing.failover_members(&mut staged)
             } else {
                 sizing.scale_in_slaves(&mut staged)
             }
@@ -112,6 +119,38 @@ impl BrokerGroupResizer<'_> {
             }
             None => self.live - 1,
         }
+    }
+
+    /// Takes one step towards the requested size of a group with failover. Returns the number of
+    /// pods that should exist now.
+    fn failover_members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
+        let (cluster, seen, live) = (self.cluster, &self.seen, self.live);
+        let wanted = cluster.broker.replicas_per_group;
+        let master = (seen.brokers.iter()).find(|b| seen.master.as_ref() == Some(&b.pod));
+        let is_surplus = master.is_some_and(|master| master.ordinal >= wanted);
+        if let (Some(master), None) = (master, &staged.step)
+            && (is_surplus || cluster.broker.fenced.contains(&master.pod))
+        {
+            let what = if is_surplus {
+                "will be removed"
+            } else {
+                "is fenced"
+            };
+            let why = format!("{} {what}", master.pod);
+            staged.step = failover::switchover(cluster, self.observed, seen, &why);
+        }
+        if wanted >= live {
+            return wanted;
+        }
+        let behind = (seen.brokers.iter()).find(|b| b.ordinal < wanted && b.in_sync != Some(true));
+        let why = match (behind, &seen.failover) {
+            (Some(behind), _) => format!("{} has caught up", behind.pod),
+            _ if is_surplus => "a broker that stays is the master".to_owned(),
+            (None, Some(failover)) if failover.has_controller => return live - 1,
+            (None, _) => "the master reaches a majority of the name servers".to_owned(),
+        };
+        wait(staged, format!("{} goes when {why}", self.pod(live - 1)));
+        live
     }
 
     /// Why the last slave is still needed, if it is.

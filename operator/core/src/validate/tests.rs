@@ -542,3 +542,65 @@ fn a_restore_needs_a_new_cluster_and_a_time() {
     let both = json!({"from": "s3://b", "at": "2026-01-31T12:00:00Z", "backup": "x"});
     assert!(cel(&with("2m-2s-sync", both)).contains("only one of"));
 }
+
+#[test]
+fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
+    let refusal = |mode: &str, broker: Value, name_server: Value| {
+        let object = cluster(json!({"mode": mode, "broker": broker, "nameServer": name_server}));
+        let refusal = problems(&object);
+        // The API server cannot check keys.
+        if !refusal.contains("belongs to") {
+            assert_eq!(cel(&object).is_empty(), refusal.is_empty(), "{refusal}");
+        }
+        refusal
+    };
+    let (on, none) = (json!({"failover": {}}), json!({}));
+    let required = json!({"failover": {"dataDurability": "Required"}});
+    let key = json!({"minInSyncReplicas": 1});
+    assert_eq!(refusal("2m-2s-sync", required.clone(), none.clone()), "");
+    assert_eq!(
+        refusal("2m-2s-async", on.clone(), json!({"replicas": 5})),
+        ""
+    );
+    assert_eq!(
+        refusal("2m-2s-sync", json!({"config": key}), none.clone()),
+        ""
+    );
+    for (mode, broker, name_server, says) in [
+        (
+            "2m-2s-sync",
+            &on,
+            json!({"replicas": 2}),
+            "set 3 or 5, not 2",
+        ),
+        (
+            "2m-2s-sync",
+            &on,
+            json!({"replicas": 4}),
+            "set 3 or 5, not 4",
+        ),
+        ("dledger", &on, none.clone(), "elects its master without it"),
+        ("multi-master", &on, none.clone(), "has no slave to promote"),
+        (
+            "2m-2s-async",
+            &required,
+            none.clone(),
+            "is for mode 2m-2s-sync",
+        ),
+        (
+            "2m-2s-sync",
+            &json!({"failover": {}, "config": key}),
+            none,
+            "minInSyncReplicas belongs to spec.broker.failover",
+        ),
+        (
+            "2m-2s-sync",
+            &on,
+            json!({"config": {"controllerStorePath": "/x"}}),
+            "controllerStorePath belongs to",
+        ),
+    ] {
+        let refusal = refusal(mode, broker.clone(), name_server);
+        assert!(refusal.contains(says), "{says}: {refusal}");
+    }
+}

@@ -29,7 +29,7 @@ struct ReferenceCluster {
 }
 
 /// Specs that users may change into each other.
-fn families() -> [Vec<Value>; 4] {
+fn families() -> [Vec<Value>; 5] {
     let spec = |mode: &str, groups: i32, replicas: i32, tag: &str, config: Value| {
         json!({"mode": mode, "nameServer": {"replicas": 1}, "image": {"tag": tag},
             "broker": {"groups": groups, "replicasPerGroup": replicas, "config": config}})
@@ -39,7 +39,21 @@ fn families() -> [Vec<Value>; 4] {
         json!({"flushDiskType": "SYNC_FLUSH"}),
         json!({"fileReservedTime": 48}),
     );
+    let example = |text: &str| serde_saphyr::from_str::<Value>(text).unwrap()["spec"].take();
+    let sync = example(include_str!(
+        "../../../../examples/2m-2s-sync-failover.yaml"
+    ));
+    let (mut fixed, mut pair) = (sync.clone(), sync.clone());
+    fixed["broker"].as_object_mut().unwrap().remove("failover");
+    fixed["nameServer"]["replicas"] = json!(2);
+    pair["broker"]["replicasPerGroup"] = json!(2);
+    pair["broker"]["failover"]["dataDurability"] = json!("Preferred");
+    pair["image"] = json!({"tag": "2"});
+    let not_sync = example(include_str!(
+        "../../../../examples/2m-2s-async-failover.yaml"
+    ));
     [
+        vec![sync, fixed, pair, not_sync],
         vec![
             spec("multi-master", 1, 1, "1", none.clone()),
             spec("multi-master", 2, 1, "1", dynamic_key.clone()),
@@ -154,7 +168,9 @@ fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
         });
         let (set, ordinal) = pod.rsplit_once('-').unwrap();
         let leader = fake.state().elected.get(set).map(|g| g.leader.clone());
+        let master = fake.state().elected_master(set);
         let leads = match leader {
+            None if master.is_some() => master.as_ref() == Some(&pod),
             Some(leader) => leader == Some(format!("n{ordinal}")),
             None => ordinal == "0" || set.ends_with("-namesrv"),
         };

@@ -16,7 +16,7 @@ use operator_core::build::build;
 use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
     DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ReconcilePlan,
-    desired_pods, effective_security, plan, recorded_keys,
+    desired_pods, effective_security, plan, recorded_controllers, recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
@@ -46,9 +46,11 @@ struct SecurityRolloutStep {
 }
 
 /// Whether the next step is safe without reports, which servers refuse if their access control was
-/// set up by hand. Removing a group or changing a dledger group never is.
+/// set up by hand. Removing a group or changing one that elects its master never is.
 fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
     cluster.mode != ClusterMode::DLedger
+        && !cluster.failover.is_wanted()
+        && recorded_controllers(&cluster.name, observed).is_none()
         && observed.groups().all(|group| group < cluster.broker.groups)
         && observed.pods.iter().all(|p| p.ready && !p.terminating)
 }
@@ -108,6 +110,7 @@ impl LocalClusterSupervisor {
             if plan.is_converged()
                 && plan.configure.is_empty()
                 && plan.cluster.broker.staged.is_empty()
+                && plan.cluster.failover.is_settled()
             {
                 break;
             }
@@ -142,7 +145,8 @@ impl LocalClusterSupervisor {
     }
 
     /// Recalls the groups of the last run, so that a group which is added to a stopped cluster gets
-    /// the topics, too, and an unfinished removal goes on.
+    /// the topics, too, and an unfinished removal goes on. Failover is turned on or off only in
+    /// a running cluster.
     fn restore_groups(&mut self, cluster: &ValidatedClusterSpec) -> Result<()> {
         if let Some(groups) = self.directory.groups()? {
             let mut last = cluster.clone();
@@ -151,6 +155,7 @@ impl LocalClusterSupervisor {
                 .zip(groups)
                 .filter_map(|(group, reason)| Some((group, reason?)))
                 .collect();
+            last.failover = self.directory.failover()?;
             self.objects = build(&last);
         }
         Ok(())
@@ -302,6 +307,7 @@ impl LocalClusterSupervisor {
         }
         let groups = (0..broker.groups).map(|group| broker.closed.get(&group).copied());
         directory.write_groups(&Vec::from_iter(groups))?;
+        directory.write_failover(&plan.cluster.failover)?;
         directory.write_addresses(&addresses)?;
         directory.replace("hosts", local.hosts.as_bytes())?;
         let name_servers = local.name_servers.iter().map(ToString::to_string).collect();

@@ -1,0 +1,18 @@
+# Three name servers, two masters with a slave each. A send is acknowledged when the master has the message.
+# If a master fails, the name servers promote its slave, which may lack the last messages. In 2m-2s-sync-failover.yaml none is lost.
+apiVersion: rocketcluster.io/v1alpha1
+kind: RocketCluster
+metadata:
+  name: demo
+spec:
+  mode: 2m-2s-async
+  nameServer:
+    replicas: 3
+    storage: {size: 64Mi}
+  broker:
+    groups: 2
+    replicasPerGroup: 2
+    failover: {}
+    storage: {size: 1Gi}
+    config:
+      mappedFileSizeCommitLog: 67108864   # 64 MiB segments suit a 1 GiB volume; the default is 1 GiB

@@ -1,0 +1,444 @@
+//! Turns failover on and off in a running cluster, and decides when a master hands over.
+//!
+//! The StatefulSets have a note of how far this has come. Each step begins only when all pods are
+//! healthy and have their current settings, so only one group is interrupted at a time.
+//!
+//! On: the name servers get the controller. Then all brokers of a group restart together. Their
+//! first election waits for all of them, and takes the longest log.
+//!
+//! Off: the first broker of a group becomes its master, and the others restart as its slaves. Only
+//! if it is still the master when none of them can be elected any more, it gets its fixed role,
+//! too. Otherwise the group goes back. Invariant: a fixed master never runs beside an elected one,
+//! and it has every message of the last one. The name servers come last.
+
+use protocol::controller::MemberStatus;
+
+use super::group::ObservedBrokerGroup;
+use super::update::build_effective;
+use super::{
+    DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PlannedMembershipChange,
+    PlannedMembershipStep, PodRestart, RejectedSpecChange, check_healthy, desired_pods,
+    plan_rolling_restart, target_revision,
+};
+use crate::api::DataDurability;
+use crate::build::failover::noted_stage;
+use crate::build::{
+    ANNOTATION_FAILOVER, CONTROLLER_PEERS, ClusterComponent, ENABLE_CONTROLLER_MODE,
+};
+use crate::names;
+use crate::validate::{FailoverStage, ValidatedClusterSpec};
+
+fn note<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a str> {
+    let annotations = observed.stateful_set(set)?.metadata.annotations.as_ref()?;
+    annotations.get(ANNOTATION_FAILOVER).map(String::as_str)
+}
+
+/// A value in the file of a pod. Files are applied before the notes, and they stay while a
+/// StatefulSet is made again.
+fn file_value<'a>(
+    observed: &'a ObservedCluster,
+    set: &str,
+    ordinal: i32,
+    key: &str,
+) -> Option<&'a str> {
+    let files = observed.config_files.get(set)?;
+    let mut lines = files.get(&format!("{set}-{ordinal}.conf"))?.lines();
+    lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+}
+
+fn exists(observed: &ObservedCluster, set: &str) -> bool {
+    observed.stateful_set(set).is_some() || observed.config_files.contains_key(set)
+}
+
+/// The number of name servers that are configured to host the controller.
+pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option<i32> {
+    let set = names::name_server(cluster);
+    let in_file = || {
+        let peers = file_value(observed, &set, 0, CONTROLLER_PEERS)?;
+        peers.split(';').count().try_into().ok()
+    };
+    let noted = note(observed, &set).and_then(|count| count.parse().ok());
+    (noted.or_else(in_file)).filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
+}
+
+fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
+    let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
+    match note(observed, set).and_then(noted_stage) {
+        Some(stage) => stage,
+        None if is_on(1) => FailoverStage::On(DataDurability::Required),
+        None if is_on(0) => FailoverStage::Leaving,
+        None => FailoverStage::Off,
+    }
+}
+
+/// Stores in `cluster` how far failover has come. Refuses another number of name servers.
+pub(super) fn recall(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Option<RejectedSpecChange> {
+    let recorded = recorded_controllers(&cluster.name, observed);
+    let is_new = !exists(observed, &names::name_server(&cluster.name));
+    let failover = &mut cluster.failover;
+    for group in observed.groups().chain(0..cluster.broker.groups) {
+        let set = names::broker_group(&cluster.name, group);
+        let stage = match recorded_stage(observed, &set) {
+            // The durability is changed in running brokers.
+            FailoverStage::On(_) | FailoverStage::Leaving if failover.is_wanted() => {
+                failover.wanted
+            }
+            _ if !exists(observed, &set) && (is_new || recorded.is_some()) => failover.wanted,
+            stage => stage,
+        };
+        failover.set_stage(group, stage);
+    }
+    let mut pods = observed.pods.iter();
+    failover.has_unsigned_brokers = cluster.security.authentication.is_some()
+        && pods.any(|pod| names::group_of(&pod.name).is_some() && pod.signs.is_none());
+    let (recorded, asked) = (recorded?, cluster.name_server.replicas);
+    failover.controllers = Some(recorded);
+    cluster.name_server.replicas = recorded;
+    (failover.is_wanted() && asked != recorded).then(|| RejectedSpecChange {
+        reason: "NameServerChangeRefused",
+        message: format!(
+            "{recorded} name servers elect the masters, and {asked} are asked for: remove spec.broker.failover, wait until that is done, and add it again"
+        ),
+    })
+}
+
+/// The next step towards the spec, apart from what is stored in the cluster.
+#[derive(Default)]
+pub(super) struct FailoverRolloutPlan {
+    pub(super) step: Option<PlannedMembershipStep>,
+    pub(super) waiting: Option<String>,
+}
+
+/// Takes the next step towards what the spec asks for, and stores that in `cluster`.
+pub(super) fn advance(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> FailoverRolloutPlan {
+    if cluster.failover.is_settled() {
+        return FailoverRolloutPlan::default();
+    }
+    let staged = cluster.failover.staged.clone();
+    let is_leaving = |(_, stage): &(&i32, &FailoverStage)| **stage == FailoverStage::Leaving;
+    let next = (staged.iter().find(is_leaving)).or(staged.first_key_value());
+    let mut step = None;
+    let (what, outcome) = match next {
+        None => (
+            "off in the name servers".to_owned(),
+            check_quiet(cluster, observed).map(|()| cluster.failover.controllers = None),
+        ),
+        Some((&group, &stage)) => {
+            let seen = ObservedBrokerGroup::observe(cluster, observed, group);
+            let (direction, next) = match stage {
+                FailoverStage::Off => ("on", turn_on(cluster, observed, &seen)),
+                FailoverStage::On(_) => ("off", turn_off(cluster, observed, &seen, &mut step)),
+                FailoverStage::Leaving => ("off", finish_leaving(observed, &seen)),
+            };
+            let outcome = next.map(|stage| cluster.failover.set_stage(group, stage));
+            (format!("{direction} in {}", seen.name), outcome)
+        }
+    };
+    let waiting = Some(match outcome {
+        Ok(()) => format!("failover is being turned {what}"),
+        Err(why) => format!("failover is not turned {what} yet: {why}"),
+    });
+    FailoverRolloutPlan { step, waiting }
+}
+
+/// Whether all pods are healthy and have their current settings.
+fn check_quiet(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Result<(), String> {
+    let (objects, _) = build_effective(cluster, observed);
+    let roll = plan_rolling_restart(cluster, &objects, observed);
+    let outdated = || Some(format!("{} is to be restarted", roll.outdated.first()?.pod));
+    roll.waiting.clone().or_else(outdated).map_or(Ok(()), Err)
+}
+
+/// The same, and every broker of this group has caught up, even one that a user lets rolling
+/// restarts ignore.
+fn check_caught_up(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+) -> Result<(), String> {
+    check_quiet(cluster, observed)?;
+    (desired_pods(cluster).iter())
+        .filter(|pod| pod.component == ClusterComponent::Broker && pod.group == group.group)
+        .try_for_each(|pod| check_healthy(observed, pod, Some(group)))
+        .map_err(|unhealthy| unhealthy.why)
+}
+
+fn turn_on(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+) -> Result<FailoverStage, String> {
+    check_caught_up(cluster, observed, group)?;
+    if cluster.broker.staged.contains_key(&group.group) {
+        return Err("its size is changing".to_owned());
+    }
+    let Some((_, controller)) = observed.controller() else {
+        return Err(NO_CONTROLLER.to_owned());
+    };
+    // Its in-sync set says nothing about what was sent since.
+    let mut rows = controller.iter();
+    if rows.any(|row| row.group == group.name && row.state.is_some()) {
+        return Err("the controller has not forgotten its last election".to_owned());
+    }
+    Ok(cluster.failover.wanted)
+}
+
+const NO_CONTROLLER: &str = "the name servers have not elected a leader of their controller";
+
+fn turn_off(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+    step: &mut Option<PlannedMembershipStep>,
+) -> Result<FailoverStage, String> {
+    // A user may give up before the first election. The first broker then still has everything.
+    let is_unelected =
+        |member: &MemberStatus| member.state.is_none() && member.report.log_id.is_none();
+    let mut pods = group.brokers.iter().map(|broker| observed.pod(&broker.pod));
+    if pods.all(|pod| {
+        pod.is_some_and(|pod| {
+            pod.runs_failover() == Some(false) || pod.failover_status().is_some_and(is_unelected)
+        })
+    }) {
+        return Ok(FailoverStage::Off);
+    }
+    check_caught_up(cluster, observed, group)?;
+    if observed.controller().is_none() {
+        return Err(NO_CONTROLLER.to_owned());
+    }
+    let first = names::broker_pod(&cluster.name, group.group, 0);
+    if group.master.as_ref() == Some(&first) {
+        return Ok(FailoverStage::Leaving);
+    }
+    *step = promotion(observed, group, &first, "failover is being turned off");
+    Err(format!("{first} is not the master"))
+}
+
+fn finish_leaving(
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+) -> Result<FailoverStage, String> {
+    let Some((first, slaves)) = group.brokers.split_first() else {
+        return Ok(FailoverStage::Off);
+    };
+    let runs_failover = |pod: &str| observed.pod(pod).and_then(ObservedPod::runs_failover);
+    let leads = group.master.as_ref() == Some(&first.pod);
+    if !leads && group.master.is_none() && runs_failover(&first.pod).is_none() {
+        return Err(format!("{} does not answer", first.pod));
+    }
+    if !leads {
+        return Ok(FailoverStage::On(DataDurability::Required));
+    }
+    match (slaves.iter()).find(|slave| runs_failover(&slave.pod) != Some(false)) {
+        Some(slave) => Err(format!("{} does not run as a slave", slave.pod)),
+        None => Ok(FailoverStage::Off),
+    }
+}
+
+/// Whether a broker runs with a fixed role although it should be in controller mode, or the
+/// reverse.
+pub(super) fn changes_mode(
+    cluster: &ValidatedClusterSpec,
+    wanted: &DesiredPod,
+    pod: &ObservedPod,
+) -> bool {
+    let applies = cluster.failover.applies_to(wanted.group, wanted.ordinal);
+    wanted.component == ClusterComponent::Broker && pod.runs_failover() == Some(!applies)
+}
+
+/// The brokers that change their mode. They need each other, so none waits until another is
+/// healthy, and they are not evicted.
+pub(super) fn mode_restarts(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Vec<PodRestart> {
+    let restart = |wanted: DesiredPod| {
+        let pod = observed.pod(&wanted.pod)?;
+        if pod.terminating || !changes_mode(cluster, &wanted, pod) {
+            return None;
+        }
+        let is_on = cluster.failover.applies_to(wanted.group, wanted.ordinal);
+        Some(PodRestart {
+            evict: false,
+            uid: pod.uid.clone(),
+            why: format!("failover is turned {}", if is_on { "on" } else { "off" }),
+            revision: target_revision(observed.stateful_set(&wanted.stateful_set))?,
+            pod: wanted.pod,
+            stateful_set: wanted.stateful_set,
+        })
+    };
+    let pods = desired_pods(cluster).into_iter();
+    pods.filter_map(restart).collect()
+}
+
+/// Why a ready broker must not stop now. Without the controller, a master cannot be replaced, and
+/// it waits for a slave that is gone.
+pub(super) fn restart_blocker(group: &ObservedBrokerGroup, pod: &ObservedPod) -> Option<String> {
+    let failover = group.failover.as_ref()?;
+    (pod.ready && !failover.has_controller).then(|| {
+        format!(
+            "{} is not restarted: {} has no master that reaches a majority of the name servers",
+            pod.name, group.name
+        )
+    })
+}
+
+/// Why a healthy name server must not stop now: another one that has restarted is ready, but it has
+/// not joined the controller again. `outdated` ones may not have a controller yet.
+pub(super) fn name_server_blocker(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    outdated: &[OutdatedPod],
+) -> Option<String> {
+    // Without a leader there is no majority to keep.
+    let (joined, _) = observed.controller()?;
+    let missing = (0..cluster.failover.controllers?)
+        .filter_map(|ordinal| observed.pod(&names::name_server_pod(&cluster.name, ordinal)))
+        .filter(|pod| !pod.ignored && outdated.iter().all(|old| old.pod != pod.name))
+        // One that asks for a user cannot join those that have none yet.
+        .filter(|pod| pod.signs.is_some() == joined.signs.is_some())
+        .find(|pod| pod.server.as_ref().is_none_or(|s| s.controller.is_none()))?;
+    Some(format!(
+        "{} has not joined the controller yet",
+        missing.name
+    ))
+}
+
+fn promotion(
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+    pod: &str,
+    why: &str,
+) -> Option<PlannedMembershipStep> {
+    Some(PlannedMembershipStep {
+        group: group.name.clone(),
+        leader: observed.controller()?.0.name.clone(),
+        change: PlannedMembershipChange::Promote {
+            id: observed.pod(pod)?.failover_status()?.report.id,
+            pod: pod.to_owned(),
+        },
+        why: why.to_owned(),
+    })
+}
+
+/// Lets the master of a group hand over to a healthy slave that stays and takes messages, if there
+/// is one.
+pub(super) fn switchover(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+    why: &str,
+) -> Option<PlannedMembershipStep> {
+    let successor = group.brokers.iter().find(|broker| {
+        broker.in_sync == Some(true)
+            && group.master.as_ref() != Some(&broker.pod)
+            && broker.ordinal < cluster.broker.replicas_per_group
+            && !cluster.broker.fenced.contains(&broker.pod)
+            && observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
+    })?;
+    promotion(observed, group, &successor.pod, why)
+}
+
+/// The switchover that comes before these restarts, if a master is among them.
+pub(super) fn switchover_before(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    restarts: &[PodRestart],
+) -> Option<PlannedMembershipStep> {
+    restarts.iter().filter(|r| r.evict).find_map(|restart| {
+        let group = ObservedBrokerGroup::observe(cluster, observed, names::group_of(&restart.pod)?);
+        let why = format!("{} is to be restarted", restart.pod);
+        (group.master.as_ref() == Some(&restart.pod))
+            .then(|| switchover(cluster, observed, &group, &why))?
+    })
+}
+
+/// Lets the controller forget a group that was removed or has fixed roles again.
+pub(super) fn forget_unused(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Option<PlannedMembershipStep> {
+    let (name_server, controller) = observed.controller()?;
+    let is_unused = |name: &str| {
+        let number = name.strip_prefix(&cluster.broker.name_prefix)?;
+        let group = number.strip_prefix('-')?.parse().ok()?;
+        Some(group >= cluster.broker.groups || cluster.failover.stage(group) == FailoverStage::Off)
+    };
+    let row = controller.iter().find(|row| {
+        row.cluster == cluster.cluster_name
+            && row.state.is_some()
+            && !row.members.values().any(|member| member.is_alive)
+            && is_unused(&row.group) == Some(true)
+    })?;
+    Some(PlannedMembershipStep {
+        group: row.group.clone(),
+        leader: name_server.name.clone(),
+        change: PlannedMembershipChange::Forget,
+        why: "its master is not elected any more".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::build::password_rotation_of;
+    use crate::fixtures::{cluster, healthy};
+    use crate::plan::{ObservedPod, plan};
+
+    #[test]
+    fn a_name_server_restarts_when_the_last_one_has_joined_the_controller() {
+        let cluster = cluster(json!({"mode": "2m-2s-sync", "broker": {"failover": {}}}));
+        let mut observed = healthy(&cluster);
+        let report = |pod: &mut ObservedPod| pod.server.as_mut().unwrap().controller = Some(vec![]);
+        for pod in &mut observed.pods[1..3] {
+            pod.revision = None;
+            report(pod);
+        }
+        observed.pods[3..]
+            .iter_mut()
+            .for_each(|broker| broker.ignored = true);
+        let waits = plan(&cluster, &observed);
+        assert_eq!(waits.disruption, None);
+        assert_eq!(
+            waits.waiting.unwrap(),
+            "demo-namesrv-2 has not joined the controller yet"
+        );
+        report(&mut observed.pods[0]);
+        assert_eq!(
+            plan(&cluster, &observed).restarts()[0].pod,
+            "demo-namesrv-1"
+        );
+    }
+
+    #[test]
+    fn the_controller_asks_for_a_user_when_all_brokers_sign() {
+        let spec = |security: Value| {
+            cluster(json!({"mode": "2m-2s-sync", "broker": {"failover": {}}, "security": security}))
+        };
+        let (open, secured) = (spec(Value::Null), spec(json!({"authentication": {}})));
+        let name_servers = |observed| {
+            let set = plan(&secured, &observed).objects.stateful_sets.remove(0);
+            let signs = password_rotation_of(&set.spec.unwrap().template.spec.unwrap());
+            (
+                signs,
+                set.metadata
+                    .annotations
+                    .unwrap()
+                    .remove("rocketcluster.io/spec-hash"),
+            )
+        };
+        let (before, after) = (
+            name_servers(healthy(&open)),
+            name_servers(healthy(&secured)),
+        );
+        assert_eq!((before.0, after.0), (None, Some(secured.security.signs)));
+        assert_ne!(before.1, after.1, "the step would wait for an update");
+    }
+}

@@ -1,0 +1,113 @@
+//! The status of groups with failover.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use protocol::controller::{GroupState, MemberId};
+
+use super::{MISSING_WAIT_SECONDS, elapsed_seconds};
+use crate::api::{ClusterMode, ClusterWaitStatus, ElectionStatus, RocketClusterStatus};
+use crate::plan::group::{ObservedBrokerGroup, ObservedFailoverGroup};
+use crate::validate::ValidatedClusterSpec;
+
+/// An election, and the return of the other members to the in-sync set, may take this long before
+/// the cluster is `Degraded`.
+const SETTLE_SECONDS: i64 = 10;
+
+fn state_of(group: &ObservedBrokerGroup) -> Option<(&ObservedFailoverGroup, &GroupState)> {
+    let failover = group.failover.as_ref()?;
+    Some((failover, failover.state.as_ref()?))
+}
+
+fn pod_of(failover: &ObservedFailoverGroup, id: MemberId) -> String {
+    let pod = failover.pods.get(&id).cloned();
+    pod.unwrap_or_else(|| format!("member {id}"))
+}
+
+pub(super) fn epoch(group: &ObservedBrokerGroup) -> Option<i64> {
+    state_of(group)?.1.epoch.try_into().ok()
+}
+
+pub(super) fn in_sync_set(group: &ObservedBrokerGroup) -> Vec<String> {
+    state_of(group).map_or_else(Vec::new, |(failover, state)| {
+        Vec::from_iter(state.in_sync.iter().map(|id| pod_of(failover, *id)))
+    })
+}
+
+pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatus> {
+    let (failover, state) = state_of(group)?;
+    Some(ElectionStatus {
+        reason: state.election.reason.to_string(),
+        // The API server keeps whole seconds.
+        time: Time(Timestamp::from_second(state.election.time_ms / 1_000).ok()?),
+        elected: pod_of(failover, state.master),
+        previous_master: (state.election.previous_master).map(|id| pod_of(failover, id)),
+    })
+}
+
+/// What the user has to know about a group whose members are not all healthy. `rolls`: a planned
+/// restart goes on, in which a member is away for a moment.
+pub(super) fn degraded_reason(
+    cluster: &ValidatedClusterSpec,
+    group: &ObservedBrokerGroup,
+    waiting: &[ClusterWaitStatus],
+    rolls: bool,
+    now: &Time,
+) -> Option<(&'static str, String)> {
+    let failover = group.failover.as_ref()?;
+    let is_planned = rolls || !cluster.failover.is_settled() || failover.state.is_none();
+    let patience = if is_planned {
+        MISSING_WAIT_SECONDS
+    } else {
+        SETTLE_SECONDS
+    };
+    let waits = || {
+        waiting
+            .iter()
+            .filter(|w| elapsed_seconds(w, now) >= patience)
+    };
+    let missing = (group.brokers.iter()).find(|b| waits().any(|wait| wait.r#for == b.pod));
+    let (name, missing) = (&group.name, &missing?.pod);
+    let Some(master) = &group.master else {
+        // Without a report, other conditions say what is wrong with the pods.
+        let unknown = || format!("start {missing}, and a majority of the name servers");
+        let problem = (failover.problem.clone()).or(failover.state.as_ref().map(|_| unknown()))?;
+        return Some(("NoMaster", format!("{name} has no master: {problem}")));
+    };
+    let state = failover.state.as_ref()?;
+    if now.0.as_second() - state.election.time_ms / 1_000 < SETTLE_SECONDS {
+        None
+    } else if failover.refuses_sends {
+        let message = format!(
+            "{name} takes no sends, because {master} has no slave in sync: bring {missing} back, add a broker with replicasPerGroup, or accept a single copy with failover.dataDurability: Preferred"
+        );
+        Some(("SendsRefused", message))
+    } else if state.in_sync.len() == 1 {
+        let promise = match cluster.mode {
+            ClusterMode::MasterSlaveSync => "acknowledges messages with a single copy",
+            _ => "has no slave in sync",
+        };
+        let message =
+            format!("{master} {promise}, and {name} cannot fail over: bring {missing} back");
+        Some(("SingleCopy", message))
+    } else {
+        None
+    }
+}
+
+/// A sentence for each election that the earlier status did not know, and whether it was planned.
+pub fn new_elections(
+    before: Option<&RocketClusterStatus>,
+    after: &RocketClusterStatus,
+) -> Vec<(String, bool)> {
+    let known = || before.iter().flat_map(|status| &status.broker_groups);
+    let new = (after.broker_groups.iter())
+        .filter(|new| !known().any(|old| old.name == new.name && old.epoch == new.epoch));
+    new.filter_map(|group| {
+        let (election, epoch) = (group.last_election.as_ref()?, group.epoch?);
+        let (elected, name, reason) = (&election.elected, &group.name, &election.reason);
+        let is_planned = ["Created", "Requested", "MasterResigned"].contains(&reason.as_str());
+        let sentence = format!("{elected} is the master of {name} in epoch {epoch}: {reason}");
+        Some((sentence, is_planned))
+    })
+    .collect()
+}

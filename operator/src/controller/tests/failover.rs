@@ -1,0 +1,233 @@
+//! Clusters whose masters the name servers elect.
+
+use super::*;
+
+const PODS: [&str; 2] = ["demo-broker-0-0", "demo-broker-0-1"];
+
+fn spec(groups: i32, failover: Value) -> Value {
+    json!({"mode": "2m-2s-sync", "broker": {"groups": groups, "failover": failover}})
+}
+
+async fn change(fake: &FakeKube, context: &Arc<ReconcileContext>, spec: Value) -> Vec<String> {
+    fake.state().events.clear();
+    fake.user_applies("demo", spec);
+    converge(fake, context, "demo").await;
+    let state = fake.state();
+    assert_eq!(state.violations, [""; 0]);
+    let steps = state.events.iter().filter_map(|event| {
+        let (reason, note) = event.split_once(": ")?;
+        let what = note.split(':').next()?.replace("demo-", "");
+        ["RestartingPod", "Switchover", "ChangingMembers"]
+            .contains(&reason)
+            .then_some(what)
+    });
+    steps.collect()
+}
+
+fn group_status(fake: &FakeKube) -> Value {
+    fake.get("rocketclusters", "demo").unwrap()["status"]["brokerGroups"][0].take()
+}
+
+async fn lose(fake: &FakeKube, context: &Arc<ReconcileContext>, pod: &str) {
+    let why = "no room".to_owned();
+    fake.state().no_pods.insert("demo-broker-0".to_owned(), why);
+    fake.remove("pods", pod);
+    fake.tick();
+    reconcile_once(fake, context, "demo").await.unwrap();
+}
+
+/// The condition `Degraded` when all waits have lasted for 15 s.
+async fn degraded_later(fake: &FakeKube, context: &Arc<ReconcileContext>) -> (String, String) {
+    let since = status::now().0 - Duration::from_secs(15);
+    fake.edit("rocketclusters", "demo", |cluster| {
+        for wait in cluster["status"]["waiting"].as_array_mut().unwrap() {
+            wait["since"] = json!(since.to_string());
+        }
+    });
+    reconcile_once(fake, context, "demo").await.unwrap();
+    let (_, reason, message) = condition(fake, "demo", "Degraded");
+    (reason, message)
+}
+
+#[tokio::test]
+async fn failover_is_turned_on_and_off_group_by_group() {
+    let (fake, context) = running(spec(2, Value::Null)).await;
+    let before = fake.normalized_objects();
+    assert_eq!(
+        change(&fake, &context, spec(2, json!({}))).await,
+        [
+            "namesrv-1",
+            "namesrv-0",
+            "broker-0-1",
+            "broker-0-0",
+            "broker-1-1",
+            "broker-1-0"
+        ]
+        .map(|pod| format!("restarting {pod}"))
+    );
+    assert_eq!(group_status(&fake)["inSyncSet"], json!(PODS));
+
+    fake.remove("pods", PODS[0]);
+    fake.tick();
+    converge(&fake, &context, "demo").await;
+    assert_eq!(group_status(&fake)["master"], PODS[1]);
+    let mut steps = change(&fake, &context, spec(2, Value::Null)).await;
+    steps.retain(|step| !step.contains("forgotten"));
+    assert_eq!(
+        steps,
+        [
+            "broker-0 hands over to broker-0-0",
+            "restarting broker-0-1",
+            "restarting broker-0-0",
+            "restarting broker-1-1",
+            "restarting broker-1-0",
+            "restarting namesrv-1",
+            "restarting namesrv-0",
+        ]
+    );
+    assert_eq!(fake.normalized_objects(), before);
+    // The old in-sync sets must not count.
+    change(&fake, &context, spec(2, json!({}))).await;
+    assert_eq!(group_status(&fake)["lastElection"]["reason"], "Created");
+}
+
+#[tokio::test]
+async fn a_master_that_is_lost_while_failover_is_turned_off_gets_no_fixed_role() {
+    let (fake, context) = running(spec(1, json!({}))).await;
+    fake.user_applies("demo", spec(1, Value::Null));
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    let set = fake.get("statefulsets", "demo-broker-0").unwrap();
+    assert_eq!(
+        set["metadata"]["annotations"]["rocketcluster.io/failover"],
+        "leaving"
+    );
+    fake.remove("pods", PODS[0]);
+    fake.tick();
+    assert_eq!(
+        fake.state().elected_master("demo-broker-0").unwrap(),
+        PODS[1]
+    );
+    let steps = change(&fake, &context, spec(1, Value::Null)).await;
+    assert_eq!(steps[0], "broker-0 hands over to broker-0-0");
+}
+
+#[tokio::test]
+async fn no_group_is_stopped_for_a_controller_that_does_not_work() {
+    let (fake, context) = running(spec(1, Value::Null)).await;
+    fake.state().controller_is_down = true;
+    fake.user_applies("demo", spec(1, json!({})));
+    for _ in 0..20 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        fake.tick();
+    }
+    let (_, _, message) = condition(&fake, "demo", "Progressing");
+    assert!(message.contains("have not elected a leader"), "{message}");
+    let steps = change(&fake, &context, spec(1, Value::Null)).await;
+    assert_eq!(steps, ["restarting namesrv-1", "restarting namesrv-0"]);
+    assert!(
+        !fake
+            .state()
+            .writes
+            .iter()
+            .any(|w| w.contains("pods/demo-broker"))
+    );
+}
+
+#[tokio::test]
+async fn a_master_hands_over_before_it_restarts_is_fenced_or_goes() {
+    let mut spec = spec(1, json!({}));
+    let (fake, context) = running(spec.clone()).await;
+    spec["broker"]["config"] = json!({"flushDiskType": "SYNC_FLUSH"});
+    fake.state().controller_is_down = true;
+    fake.user_applies("demo", spec.clone());
+    for _ in 0..3 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        fake.tick();
+    }
+    let (_, _, message) = condition(&fake, "demo", "Progressing");
+    assert!(
+        message.contains("a majority of the name servers"),
+        "{message}"
+    );
+    fake.state().controller_is_down = false;
+    assert_eq!(
+        change(&fake, &context, spec.clone()).await,
+        [
+            "restarting broker-0-1",
+            "broker-0 hands over to broker-0-1",
+            "restarting broker-0-0"
+        ]
+    );
+    let group = group_status(&fake);
+    assert_eq!(
+        (&group["master"], &group["epoch"]),
+        (&json!(PODS[1]), &json!(2))
+    );
+    assert_eq!(group["lastElection"]["reason"], "Requested");
+
+    // A former master may get an empty volume.
+    let claim = || {
+        fake.get("persistentvolumeclaims", "data-demo-broker-0-0")
+            .unwrap()
+    };
+    let old = claim()["metadata"]["uid"].take();
+    annotate(&fake, PODS[0], REBUILD, "true");
+    converge(&fake, &context, "demo").await;
+    assert_ne!(claim()["metadata"]["uid"], old);
+
+    spec["broker"]["replicasPerGroup"] = json!(3);
+    assert_eq!(change(&fake, &context, spec.clone()).await, [""; 0]);
+    assert_eq!(fake.state().values[PODS[1]]["totalReplicas"], "3");
+    spec["broker"]["fenced"] = json!(PODS);
+    assert_eq!(
+        change(&fake, &context, spec.clone()).await,
+        ["broker-0 hands over to broker-0-2"]
+    );
+    spec["broker"]["fenced"] = json!([]);
+    spec["broker"]["replicasPerGroup"] = json!(2);
+    assert_eq!(
+        change(&fake, &context, spec).await,
+        ["broker-0 hands over to broker-0-0"]
+    );
+    assert_eq!(group_status(&fake)["inSyncSet"], json!(PODS));
+}
+
+#[tokio::test]
+async fn the_status_says_what_a_group_lacks() {
+    let (fake, context) = running(spec(1, json!({}))).await;
+    lose(&fake, &context, PODS[0]).await;
+    let elected = "MasterElected: demo-broker-0-1 is the master of broker-0 in epoch 2: MasterLost";
+    assert_eq!(fake.state().warnings[0], elected);
+    assert_eq!(
+        group_status(&fake)["lastElection"]["previousMaster"],
+        PODS[0]
+    );
+    assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+    let (reason, message) = degraded_later(&fake, &context).await;
+    assert_eq!(reason, "SendsRefused");
+    assert!(message.contains("bring demo-broker-0-0 back"), "{message}");
+
+    fake.user_applies("demo", spec(1, json!({"dataDurability": "Preferred"})));
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    assert_eq!(degraded_later(&fake, &context).await.0, "SingleCopy");
+
+    lose(&fake, &context, PODS[1]).await;
+    let (reason, message) = degraded_later(&fake, &context).await;
+    assert_eq!(
+        (&*reason, &*message),
+        ("NoMaster", "broker-0 has no master: start it")
+    );
+}
+
+#[tokio::test]
+async fn the_number_of_name_servers_stays_while_they_elect() {
+    let mut spec = spec(1, json!({}));
+    let (fake, context) = running(spec.clone()).await;
+    spec["nameServer"] = json!({"replicas": 5});
+    assert_eq!(change(&fake, &context, spec).await, [""; 0]);
+    assert_eq!(
+        condition(&fake, "demo", "Degraded").1,
+        "NameServerChangeRefused"
+    );
+    assert!(fake.get("pods", "demo-namesrv-3").is_none());
+}
