@@ -108,7 +108,8 @@ async fn a_master_that_is_lost_while_failover_is_turned_off_gets_no_fixed_role()
         PODS[1]
     );
     let steps = change(&fake, &context, spec(1, Value::Null)).await;
-    assert_eq!(steps[0], "broker-0 hands over to broker-0-0");
+    let at = |what: &str| steps.iter().position(|step| step == what).unwrap();
+    assert!(at("broker-0 hands over to broker-0-0") < at("restarting broker-0-1"));
 }
 
 #[tokio::test]
