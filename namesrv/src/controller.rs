@@ -70,23 +70,21 @@ impl ControllerServer {
             directory: settings.directory.clone(),
             reason,
         };
-        let client = || {
-            RemotingClient::new(ClientConfig {
-                tls: Some(Arc::clone(tls)),
-                credentials: settings.accounts.first().cloned().map(Arc::new),
-                ..ClientConfig::default()
-            })
-        };
+        let client = RemotingClient::new(ClientConfig {
+            tls: Some(Arc::clone(tls)),
+            ..ClientConfig::default()
+        });
+        let raft_client = client.signed_as(settings.accounts.first().cloned().map(Arc::new));
         let (events, received) = std::sync::mpsc::channel();
         let processor = Arc::new(ControllerRequestProcessor::new(
             Arc::clone(&settings),
             Arc::clone(&shared),
             events.clone(),
             Arc::clone(tls),
-            client(),
+            client,
             shutdown.clone(),
         ));
-        let (raft_client, mut outboxes) = (client(), BTreeMap::new());
+        let mut outboxes = BTreeMap::new();
         for (&id, peer) in settings.peers.iter().filter(|(id, _)| **id != settings.id) {
             let (outbox, bodies) = mpsc::channel(MAX_QUEUED_MESSAGES);
             outboxes.insert(id, outbox);

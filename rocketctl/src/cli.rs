@@ -63,6 +63,8 @@ enum Command {
     /// Show and configure brokers
     #[command(subcommand)]
     Broker(admin::broker::BrokerCommand),
+    /// Make another member the master of its broker group
+    Promote(admin::failover::PromoteArgs),
     /// Show stored messages
     #[command(subcommand)]
     Message(admin::message::MessageCommand),
@@ -241,6 +243,10 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             block_on(admin::cluster::run(&global.name_servers()?, command))
         }
         Command::Broker(command) => block_on(admin::broker::run(global, command)),
+        Command::Promote(args) => {
+            let admin = crate::client::admin(&global.name_servers()?);
+            block_on(admin::failover::promote(&admin, &args))
+        }
         Command::Message(command) => {
             block_on(admin::message::run(&global.name_servers()?, command))
         }

@@ -8,7 +8,7 @@ const GROUPS: [(&str, &str); 5] = [
     ("Messages", "send consume message dead-letter"),
     (
         "Administration",
-        "topic consumer cluster broker user quota backup console",
+        "topic consumer cluster broker promote user quota backup console",
     ),
     (
         "Programs of Apache RocketMQ",
@@ -42,6 +42,9 @@ pub(crate) const EXAMPLES: &[&str] = &[
     "consumer reset billing -t orders --to -2h",
     "consumer reset billing -t orders --to latest --execute",
     "cluster list -n namesrv:9876",
+    "cluster failover",
+    "promote broker-a",
+    "promote broker-a --to 2",
     "broker config -k flush",
     "broker config fileReservedTime=72",
     "user create billing --password-file secret --consume orders:billing",

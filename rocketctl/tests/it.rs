@@ -4,8 +4,12 @@
 
 #[path = "it/commands.rs"]
 mod commands;
+#[path = "it/console.rs"]
+mod console;
 #[path = "it/containers.rs"]
 mod containers;
+#[path = "it/promote.rs"]
+mod promote;
 #[path = "it/store.rs"]
 mod store;
 #[path = "it/tls.rs"]

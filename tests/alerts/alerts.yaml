@@ -36,6 +36,39 @@ tests:
         description: Nobody can send messages to them. Consumers may still read from slaves.
         runbook: docs/monitoring.md#rocketmqnomaster
 
+- name: a group for which the controller finds no master, and one that has a normal election
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_controller_group_without_master{namespace="shop", cluster="demo", pod="demo-namesrv-0", broker_name="broker-0"}', values: '0 1 1 1'}
+  - {series: 'rocketmq_controller_group_without_master{namespace="shop", cluster="demo", pod="demo-namesrv-0", broker_name="broker-1"}', values: '0 1 0 1'}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: RocketMQCannotElectMaster}
+  - eval_time: 3m
+    alertname: RocketMQCannotElectMaster
+    exp_alerts:
+    - exp_labels: {severity: critical, namespace: shop, cluster: demo, broker_name: broker-0}
+      exp_annotations:
+        summary: No master can be elected for demo/broker-0
+        description: The controller has lost the master, and cannot promote a running member. Sends to this group may fail.
+        runbook: docs/monitoring.md#rocketmqcannotelectmaster
+
+- name: a controller without a leader, and one of which a single name server is cut off
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_controller_has_leader{namespace="shop", cluster="demo", pod="demo-namesrv-0"}', values: '1 0 0 0 0'}
+  - {series: 'rocketmq_controller_has_leader{namespace="shop", cluster="other", pod="other-namesrv-0"}', values: '0x4'}
+  - {series: 'rocketmq_controller_has_leader{namespace="shop", cluster="other", pod="other-namesrv-1"}', values: '1x4'}
+  alert_rule_test:
+  - {eval_time: 2m, alertname: RocketMQControllerNoLeader}
+  - eval_time: 4m
+    alertname: RocketMQControllerNoLeader
+    exp_alerts:
+    - exp_labels: {severity: critical, namespace: shop, cluster: demo}
+      exp_annotations:
+        summary: The name servers of demo have no leader
+        description: Masters go on, but no slave is promoted, and a lost slave stops the sends of its group.
+        runbook: docs/monitoring.md#rocketmqcontrollernoleader
+
 - name: a disk that fills up
   interval: 1m
   input_series:

@@ -81,7 +81,15 @@ async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
         })
         .await,
     );
-    let name_server = parse_descriptions(&rig.name_server.metrics());
+    let with_controller = namesrv::NameServer::start(namesrv::NamesrvConfig {
+        enable_controller_in_namesrv: true,
+        controller_d_leger_peers: "n0-127.0.0.1:0".to_owned(),
+        controller_d_leger_self_id: "n0".to_owned(),
+        ..harness::name_server_config(directory.path())
+    });
+    let with_controller = with_controller.await.unwrap();
+    let name_server = parse_descriptions(&with_controller.metrics());
+    with_controller.shutdown().await;
     rig.stop().await;
 
     let operator = operator::metrics::OperatorMetrics::default();

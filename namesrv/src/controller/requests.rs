@@ -162,7 +162,8 @@ pub(crate) struct ControllerRequestProcessor {
     pub(super) shared: Arc<SharedControllerState>,
     pub(super) events: Sender<RaftEvent>,
     tls: Arc<TlsContext>,
-    /// For forwarded requests.
+    /// For forwarded requests. They keep the signature of their sender: a name server signs only
+    /// what it has written itself.
     pub(super) client: RemotingClient,
     /// The requests that are waiting.
     pub(super) tasks: TaskTracker,
@@ -474,7 +475,10 @@ impl ControllerRequestProcessor {
     ) -> Result<RemotingCommand> {
         let group = fields.broker_name.as_str();
         let scope = (term, Some(group));
-        let target = fields.broker_id.filter(|id| *id > 0).map(i64::unsigned_abs);
+        let target = fields
+            .broker_id
+            .filter(|id| *id >= 0)
+            .map(i64::unsigned_abs);
         let request = |own: &mut Leadership, now| {
             let epoch = row_of(own, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
             let (table, times) = (&own.table, (now, wall_clock_ms()));

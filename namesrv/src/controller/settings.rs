@@ -35,7 +35,7 @@ pub(crate) struct ControllerSettings {
     pub(crate) port: u16,
     /// Each id has its own, because Apache's examples run three name servers with one path.
     pub(super) directory: PathBuf,
-    /// Who may send heartbeats and changes; empty: everybody. The first one signs our requests.
+    /// Who may send heartbeats and changes; empty: everybody. The first one signs Raft messages.
     pub(super) accounts: Vec<Credentials>,
 }
 

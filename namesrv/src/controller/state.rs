@@ -88,10 +88,7 @@ impl SharedControllerState {
         // A group of which nothing runs may have been removed on purpose.
         let is_running = |group: &&GroupStatus| group.members.values().any(|m| m.is_alive);
         let row = |group: &GroupStatus| {
-            let labels = vec![
-                ("cluster", label(&group.cluster)),
-                ("broker_name", label(&group.group)),
-            ];
+            let labels = vec![("broker_name", label(&group.group))];
             (labels, i64::from(group.problem.is_some()))
         };
         page.gauges(

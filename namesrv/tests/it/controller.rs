@@ -252,6 +252,19 @@ impl TestMember {
     }
 }
 
+/// Never returns. A master asks for all these members in its in-sync set.
+async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mut TestMember; N]) {
+    let ids = BTreeSet::from_iter(all.iter().map(|member| member.report.id));
+    loop {
+        for member in &mut all {
+            let row = member.beat(controller).await;
+            let is_wanted = row.is_some_and(|row| row.in_sync != ids);
+            member.report.proposal = is_wanted.then(|| ids.clone());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Member 1 as master, and member 2 in sync.
 async fn pair(controller: &TestController) -> (TestMember, TestMember, GroupState) {
     let (mut master, mut slave) = (TestMember::new(1, 2), TestMember::new(2, 2));
@@ -386,7 +399,12 @@ async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
     master.report.proposal = Some([1].into());
     let answer = master.send(&alone.address).await;
     assert_eq!(answer.code, response::CONTROLLER_NOT_LEADER);
-    assert!(alone.has_metric("rocketmq_controller_has_leader 0"));
+    let has_no_leader = async || {
+        alone
+            .has_metric("rocketmq_controller_has_leader 0")
+            .then_some(())
+    };
+    eventually("no leader", has_no_leader).await;
     let error = admin.controller_groups().await.unwrap_err();
     assert!(error.to_string().contains("a majority"), "{error}");
 
@@ -415,8 +433,7 @@ async fn heartbeats_write_nothing_and_a_closed_connection_counts_at_once() {
     let heard = Instant::now();
     master.beat(&controller).await;
     master.client.shutdown().await;
-    let without_master =
-        r#"rocketmq_controller_group_without_master{cluster="c",broker_name="broker-a"} 1"#;
+    let without_master = r#"rocketmq_controller_group_without_master{broker_name="broker-a"} 1"#;
     let mut attempts = 0;
     eventually("the loss of the master", async || {
         attempts += 1;
@@ -475,20 +492,13 @@ async fn every_main_port_serves_administrators() {
     }
 
     let promote = async || admin.promote(GROUP, Some(2), false).await.ok();
-    let beating = async {
-        loop {
-            master.beat(&controller).await;
-            slave.beat(&controller).await;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
     let elected = tokio::select! {
         elected = eventually("a switchover", promote) => elected,
-        () = beating => unreachable!(),
+        () = keep_beating(&controller, [&mut master, &mut slave]) => unreachable!(),
     };
     assert_eq!(elected.master_address, "broker-2:10911");
     assert_eq!(slave.report.activity, MemberActivity::Leading);
-    assert_eq!(controller.row().await.unwrap().in_sync, [1, 2].into());
+    assert_eq!(controller.row().await.unwrap().master, 2);
 }
 
 #[tokio::test]
@@ -508,20 +518,13 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
             .then_some(())
     })
     .await;
-    let beating = async {
-        while slave.report.activity != MemberActivity::Leading {
-            slave.beat(&controller).await;
-        }
-        slave.beat(&controller).await;
+    let promote = async || admin.promote(GROUP, None, true).await.ok();
+    let elected = tokio::select! {
+        elected = eventually("a forced election", promote) => elected,
+        () = keep_beating(&controller, [&mut slave]) => unreachable!(),
     };
-    let (elected, ()) = tokio::join!(admin.promote(GROUP, None, true), beating);
-    assert!(
-        elected
-            .unwrap()
-            .estimated_loss
-            .unwrap()
-            .starts_with("700 bytes")
-    );
+    let loss = elected.estimated_loss.unwrap();
+    assert!(loss.starts_with("700 bytes"), "{loss}");
 
     let info = RemotingCommand::request(request::CONTROLLER_GET_REPLICA_INFO);
     let info = info.with_ext("brokerName", GROUP);

@@ -15,6 +15,7 @@ use admin::{
 use futures::future::join_all;
 use parking_lot::Mutex;
 use protocol::body::*;
+use protocol::controller::MemberStatus;
 use protocol::response_code;
 use tokio::sync::{Semaphore, watch};
 
@@ -296,6 +297,7 @@ pub(crate) struct BrokerStatusReport {
     pub(crate) runtime: BrokerRuntimeInfo,
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) election: Option<DLedgerStatus>,
+    pub(crate) failover: Option<MemberStatus>,
 }
 
 /// Messages that a broker holds back.
@@ -466,21 +468,23 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
         let ask = |admin: AdminClient| async move {
-            let (runtime, replication, election) = futures::join!(
+            let (runtime, replication, election, failover) = futures::join!(
                 admin.broker_runtime_info(&broker),
                 admin.ha_status(&broker),
                 admin.dledger_status(&broker),
+                admin.failover_status(&broker),
             );
-            // Older brokers do not know the last two requests, and others have no elections.
+            // Older brokers do not know the last three requests, and others have no elections.
             Ok(BrokerStatusReport {
                 runtime: runtime?,
                 replication: replication.ok(),
                 election: election.ok(),
+                failover: failover.ok(),
             })
         };
         self.cluster
             .reports
-            .get(self, address, "", cluster_wide_ttl(brokers, 3), ask)
+            .get(self, address, "", cluster_wide_ttl(brokers, 4), ask)
             .await
     }
 

@@ -6,6 +6,7 @@ use admin::AdminClient;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 
+use super::failover;
 use crate::client::{admin, broker_admin};
 use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
@@ -83,7 +84,11 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
             let admin = args.which.admin(global)?;
             let mut all = BTreeMap::new();
             for address in args.which.addresses(&admin).await? {
-                let stats = admin.broker_runtime_info(&address).await?.raw;
+                let mut stats = admin.broker_runtime_info(&address).await?.raw;
+                // Other brokers refuse the request.
+                if let Ok(status) = admin.failover_status(&address).await {
+                    stats.extend(failover::member_values(&status));
+                }
                 all.insert(address, stats);
             }
             args.output.show(&all, || show(&all, None))

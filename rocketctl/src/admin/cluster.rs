@@ -1,17 +1,21 @@
-//! The command `cluster list`, which shows the same as mqadmin's clusterList.
+//! The commands `cluster list`, which shows the same as mqadmin's clusterList, and `cluster
+//! failover`.
 
 use admin::AdminClient;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
+use super::failover;
 use crate::client::{admin, block_on};
-use crate::output::{OutputFormat, TextTable};
+use crate::output::{OutputFormat, TextTable, print};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ClusterCommand {
     /// Show all clusters with their brokers, addresses and load
     List(ClusterListArgs),
+    /// Show the epoch, the master, the in-sync set and the last election of groups with failover
+    Failover(ClusterListArgs),
 }
 
 #[derive(Args, Debug)]
@@ -45,8 +49,19 @@ struct ClusterListBrokerRow {
 pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<()> {
     match command {
         ClusterCommand::List(args) => {
-            let brokers = brokers(&admin(name_servers)).await?;
-            args.output.show(&brokers, || table(&brokers).print())
+            let admin = admin(name_servers);
+            let brokers = brokers(&admin).await?;
+            if args.output != OutputFormat::Table {
+                return args.output.print(&brokers);
+            }
+            table(&brokers).print();
+            print(&failover::summary(&admin).await);
+            Ok(())
+        }
+        ClusterCommand::Failover(args) => {
+            let groups = admin(name_servers).controller_groups().await?;
+            args.output
+                .show(&groups, || print(&failover::groups_text(&groups)))
         }
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod consumer;
 pub(crate) mod dead_letter;
+pub(crate) mod failover;
 pub(crate) mod message;
 pub(crate) mod quota;
 pub(crate) mod topic;

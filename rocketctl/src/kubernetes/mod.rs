@@ -5,6 +5,7 @@
 
 mod bundle;
 mod changes;
+mod promote;
 mod status;
 
 use std::ffi::OsString;
@@ -105,6 +106,16 @@ enum KubectlPluginCommand {
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
+    },
+    /// Make a broker the master of its group (failover or dledger); the operator need not run
+    Promote {
+        /// The broker's pod, or the end of its name such as `broker-0-1`
+        pod: String,
+        #[command(flatten)]
+        target: TargetClusterArgs,
+        /// If the master is gone, promote it although it may lack acknowledged messages
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Give a slave or follower an empty volume; it copies everything from its master or leader
     Rebuild {
@@ -207,6 +218,11 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
         }
         KubectlPluginCommand::Drain { pod, target } => kubectl.fence(&target, &pod, true),
         KubectlPluginCommand::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
+        KubectlPluginCommand::Promote {
+            pod,
+            target,
+            accept_loss,
+        } => promote::run(&kubectl, &kubectl.cluster_name(&target)?, &pod, accept_loss),
         KubectlPluginCommand::Rebuild { pod, target } => {
             let name = kubectl.cluster_name(&target)?;
             let pod = kubectl.pod(&name, &pod)?;

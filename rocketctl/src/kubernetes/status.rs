@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use operator_core::api::{BrokerStatus, BrokerStatusRole, RocketCluster, RocketClusterStatus};
+use operator_core::api::{
+    BrokerGroupStatus, BrokerStatus, BrokerStatusRole, RocketCluster, RocketClusterStatus,
+};
 use operator_core::status::{DEGRADED, PROGRESSING, READY, UPDATE_PENDING};
 
 use crate::output::{TextTable, format_duration, print};
@@ -116,9 +118,22 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         ]);
     }
     out += &table.text();
+    out.extend(status.broker_groups.iter().filter_map(election));
     out += &waits(status, now);
     out.push('\n');
     out
+}
+
+/// A line about a group with failover.
+fn election(group: &BrokerGroupStatus) -> Option<String> {
+    let (epoch, last) = (group.epoch?, group.last_election.as_ref()?);
+    Some(format!(
+        "  {}: epoch {epoch} since {} ({}), in sync: {}\n",
+        group.name,
+        last.time.0,
+        last.reason,
+        group.in_sync_set.join(", ")
+    ))
 }
 
 fn state(broker: &BrokerStatus) -> &'static str {
@@ -199,6 +214,18 @@ mod tests {
             },
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn a_group_with_failover_has_a_line_about_its_election() {
+        let group = serde_json::json!({
+            "name": "broker-0", "inSync": "2/2", "epoch": 3, "inSyncSet": ["a", "b"],
+            "lastElection": {"reason": "MasterLost", "time": "2026-01-31T12:00:00Z", "elected": "b"},
+        });
+        assert_eq!(
+            election(&serde_json::from_value(group).unwrap()).unwrap(),
+            "  broker-0: epoch 3 since 2026-01-31T12:00:00Z (MasterLost), in sync: a, b\n"
+        );
     }
 
     #[test]

@@ -18,6 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::roles::broker_roles;
 use super::supervisor::{self, LocalClusterSupervisor, prepare};
 use crate::admin::cluster;
+use crate::admin::failover::summary;
 use crate::client::block_on;
 use crate::console::ConsoleServer;
 use crate::manifest::{self, ClusterManifest};
@@ -551,6 +552,9 @@ fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
         ]);
     }
     table.print();
+    let name_servers = state.name_servers.join(";");
+    let failover = block_on(async { Ok(summary(&crate::client::admin(&name_servers)).await) });
+    crate::output::print(&failover.unwrap_or_default());
     for why in state.scale_in.iter().chain(&state.waiting) {
         say!("{why}");
     }

@@ -9,6 +9,7 @@ mod accounts;
 mod broker;
 mod cluster;
 mod consumer;
+mod controller;
 mod export;
 mod java;
 mod message;
@@ -137,7 +138,7 @@ const ROUTE_OF: MqadminOptionSpec = value(
 );
 
 /// Commands of Apache's tool that are not included, with the reason.
-const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 5] = [
+const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 6] = [
     (
         "static topics are not served",
         &["updateStaticTopic", "remappingStaticTopic"],
@@ -147,17 +148,12 @@ const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 5] = [
         &["addBroker", "removeBroker"],
     ),
     (
-        "brokers elect their master by themselves (mode dledger), without a controller",
-        &[
-            "getSyncStateSet",
-            "getBrokerEpoch",
-            "getControllerMetaData",
-            "getControllerConfig",
-            "updateControllerConfig",
-            "electMaster",
-            "cleanBrokerMetadata",
-            "resetMasterFlushOffset",
-        ],
+        "the controller is a part of the name servers: see getNamesrvConfig",
+        &["getControllerConfig", "updateControllerConfig"],
+    ),
+    (
+        "a master copies what it lacks from its slaves by itself",
+        &["resetMasterFlushOffset"],
     ),
     (
         "brokers keep no RocksDB",
@@ -184,6 +180,7 @@ fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
         message::COMMANDS,
         produce::COMMANDS,
         namesrv::COMMANDS,
+        controller::COMMANDS,
         export::COMMANDS,
         accounts::COMMANDS,
         users::COMMANDS,
@@ -329,7 +326,12 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
         return args;
     };
     args[1] = command.name.into();
+    let has_bn = (command.options.iter()).any(|o| o.long == "brokerName" && o.short.is_none());
     for arg in &mut args[2..] {
+        // The one short option with two letters.
+        if has_bn && arg == "-bn" {
+            *arg = "--brokerName".into();
+        }
         let long = arg.to_str().and_then(|text| {
             let name = text.strip_prefix('-')?.split('=').next()?;
             let known = name == "namesrvAddr" || command.options.iter().any(|o| o.long == name);
@@ -381,9 +383,11 @@ pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
         OutputFormat::Table
     };
     let result = crate::client::block_on(async {
-        let broker = matches.try_get_one::<String>(BROKER.long).ok().flatten();
+        let server = [BROKER.long, controller::CONTROLLER.long]
+            .into_iter()
+            .find_map(|option| matches.try_get_one::<String>(option).ok().flatten());
         let name_servers = name_servers.as_deref().unwrap_or_default();
-        let config = crate::client::client(broker.map_or(name_servers, |address| address.trim()));
+        let config = crate::client::client(server.map_or(name_servers, |address| address.trim()));
         let admin = AdminClient::new(RemotingClient::new(config), name_servers);
         (command.run)(MqadminCommandContext {
             matches,
@@ -448,7 +452,7 @@ mod tests {
             ("mqadmin updateTopic -t T", "--brokerAddr"),
             ("mqadmin deleteTopic -t T", "--clusterName"),
             ("mqadmin createUser -u me", "--password"),
-            ("mqadmin electMaster", "without a controller"),
+            ("mqadmin getControllerConfig", "getNamesrvConfig"),
             ("mqadmin clusterLst", "clusterList"),
         ] {
             let error = parsed(text).err().map(|e| (e.exit_code(), e.to_string()));

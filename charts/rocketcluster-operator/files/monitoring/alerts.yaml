@@ -19,6 +19,22 @@ groups:
       summary: "{{ $value }} broker groups of {{ $labels.cluster }} have no master"
       description: "Nobody can send messages to them. Consumers may still read from slaves."
       runbook: docs/monitoring.md#rocketmqnomaster
+  - alert: RocketMQCannotElectMaster
+    expr: max by (namespace, cluster, broker_name) (rocketmq_controller_group_without_master) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "No master can be elected for {{ $labels.cluster }}/{{ $labels.broker_name }}"
+      description: "The controller has lost the master, and cannot promote a running member. Sends to this group may fail."
+      runbook: docs/monitoring.md#rocketmqcannotelectmaster
+  - alert: RocketMQControllerNoLeader
+    expr: max by (namespace, cluster) (rocketmq_controller_has_leader) == 0
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: "The name servers of {{ $labels.cluster }} have no leader"
+      description: "Masters go on, but no slave is promoted, and a lost slave stops the sends of its group."
+      runbook: docs/monitoring.md#rocketmqcontrollernoleader
   - alert: RocketMQRefusesMessages
     expr: rocketmq_store_writable == 0
     for: 1m

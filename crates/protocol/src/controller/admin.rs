@@ -15,7 +15,7 @@ pub struct ElectMasterRequestHeader {
     pub cluster_name: String,
     /// The group.
     pub broker_name: String,
-    /// The member that shall be master. Without one, or below 1, the controller chooses.
+    /// The member that shall be master. Without one, or with -1, the controller chooses.
     pub broker_id: Option<i64>,
     /// Our own field [`super::ACCEPT_LOSS`].
     pub accept_loss: bool,

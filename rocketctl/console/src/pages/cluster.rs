@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
 use protocol::body::{ClusterInfo, DLedgerState};
+use protocol::controller::{ElectionReason, MemberStatus};
 use serde::Serialize;
 
 use crate::cache::{BrokerStatusReport, CachedAdminResponse};
@@ -29,7 +30,58 @@ pub(crate) struct BrokerGroupRow {
     pub(crate) has_master: bool,
     /// Replicas that have everything, and all replicas, without the master.
     pub(crate) in_sync: Option<(usize, usize)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failover: Option<GroupFailoverRow>,
     pub(crate) brokers: Vec<ClusterPageBrokerRow>,
+}
+
+/// A group in controller mode, as its best informed member sees it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct GroupFailoverRow {
+    epoch: u64,
+    /// The addresses of the in-sync set, with the master.
+    in_sync_set: Vec<String>,
+    members: usize,
+    last_election_ms: i64,
+    last_election_reason: &'static str,
+    /// Whether any member reaches the controller.
+    has_controller: bool,
+    refuses_sends: bool,
+    /// Why the group has no master, and the remedy.
+    problem: Option<String>,
+}
+
+impl GroupFailoverRow {
+    fn of(members: &[&MemberStatus]) -> Option<Self> {
+        let states = members.iter().filter_map(|member| member.state.as_ref());
+        let state = states.max_by_key(|state| state.version)?;
+        let in_sync = state.in_sync.iter().filter_map(|id| state.members.get(id));
+        let master = (members.iter()).find(|m| m.is_master && m.report.id == state.master);
+        let problem = members.iter().find_map(|member| member.problem.clone());
+        Some(Self {
+            epoch: state.epoch,
+            in_sync_set: in_sync.map(|at| at.for_clients.clone()).collect(),
+            members: state.members.len(),
+            last_election_ms: state.election.time_ms,
+            last_election_reason: reason_text(state.election.reason),
+            has_controller: members.iter().any(|member| member.has_controller),
+            refuses_sends: master.is_some_and(|master| master.refuses_sends),
+            problem: problem.filter(|_| master.is_none()),
+        })
+    }
+}
+
+fn reason_text(reason: ElectionReason) -> &'static str {
+    match reason {
+        ElectionReason::Created => "first election",
+        ElectionReason::MasterLost => "the master was lost",
+        ElectionReason::MasterRestarted => "the master was restarted",
+        ElectionReason::Requested => "switchover on request",
+        ElectionReason::MasterResigned => "the master handed over",
+        ElectionReason::LongestLog => "longest log after a possible loss",
+        ElectionReason::Forced => "forced, with a possible loss",
+    }
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -133,13 +185,27 @@ pub(crate) fn page(
         let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
         page.brokers += brokers.len();
         page.answering += brokers.iter().filter(|broker| broker.answers).count();
+        let reports = group.broker_addrs.values().filter_map(answered);
+        let members: Vec<_> = reports
+            .filter_map(|report| report.failover.as_ref())
+            .collect();
+        let failover = GroupFailoverRow::of(&members);
+        let without_master = |count: usize| count.saturating_sub(1);
+        let in_sync = match &failover {
+            Some(row) => Some((
+                without_master(row.in_sync_set.len()),
+                without_master(row.members),
+            )),
+            None => master
+                .and_then(answered)
+                .and_then(|report| in_sync(report, brokers.len())),
+        };
         page.groups.push(BrokerGroupRow {
             cluster: group.cluster.clone(),
             name: name.clone(),
             has_master: master.is_some(),
-            in_sync: master
-                .and_then(answered)
-                .and_then(|report| in_sync(report, brokers.len())),
+            in_sync,
+            failover,
             brokers,
         });
     }
@@ -183,6 +249,26 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+
+    #[test]
+    fn every_reason_of_an_election_has_a_translation() {
+        use ElectionReason::*;
+        let chinese = include_str!("../../assets/chinese.txt");
+        for reason in [
+            Created,
+            MasterLost,
+            MasterRestarted,
+            Requested,
+            MasterResigned,
+            LongestLog,
+            Forced,
+        ] {
+            assert!(
+                chinese.lines().any(|line| line == reason_text(reason)),
+                "{reason}"
+            );
+        }
+    }
 
     #[test]
     fn a_broker_that_does_not_answer_is_unknown_and_not_zero() {

@@ -1,0 +1,164 @@
+//! `kubectl rocket promote`. It talks to the servers through `kubectl port-forward`, so it works
+//! while the operator is gone. It signs as the brokers do, so the user must be allowed to read the
+//! cluster's Secrets if it has users or TLS.
+
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::process::{Child, Stdio};
+
+use admin::AdminClient;
+use anyhow::{Context as _, Result, bail};
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use operator_core::build::{
+    BROKER_PORT, LABEL_CLUSTER, LABEL_COMPONENT, NAME_SERVER_PORT, password_rotation_of, tls_of,
+};
+use operator_core::{names, security};
+use remoting::tls::PemBundle;
+use remoting::{ClientConfig, Credentials, RemotingClient, TlsContext};
+
+use super::Kubectl;
+use crate::admin::failover::{self, BrokerElectionMode};
+use crate::client::block_on;
+
+/// A port of a pod at a local address, until this is dropped.
+struct ForwardedPort {
+    kubectl: Child,
+    address: String,
+}
+
+impl ForwardedPort {
+    fn open(kubectl: &Kubectl, pod: &str, port: i32) -> Result<Self> {
+        let (target, ports) = (format!("pod/{pod}"), format!(":{port}"));
+        let mut command =
+            kubectl.command(&["port-forward", "--address=127.0.0.1", &target, &ports]);
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn();
+        let mut forwarded = Self {
+            kubectl: child.context("cannot run kubectl; is it installed?")?,
+            address: String::new(),
+        };
+        // The pipe stays open, because kubectl prints a line for each connection.
+        let mut line = String::new();
+        if let Some(output) = &mut forwarded.kubectl.stdout {
+            BufReader::new(output).read_line(&mut line)?;
+        }
+        let address = line.strip_prefix("Forwarding from ");
+        if let Some(address) = address.and_then(|rest| rest.split(' ').next()) {
+            forwarded.address = address.to_owned();
+            return Ok(forwarded);
+        }
+        let _ = forwarded.kubectl.kill();
+        if let Some(errors) = &mut forwarded.kubectl.stderr {
+            errors.read_to_string(&mut line)?;
+        }
+        bail!("cannot reach {pod}: {}", line.trim())
+    }
+}
+
+impl Drop for ForwardedPort {
+    fn drop(&mut self) {
+        let _ = self.kubectl.kill();
+        let _ = self.kubectl.wait();
+    }
+}
+
+pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -> Result<()> {
+    let pod = kubectl.pod(name, pod)?;
+    let config = client_config(kubectl, name, &pod)?;
+    let broker = ForwardedPort::open(kubectl, &pod, BROKER_PORT)?;
+    block_on(async {
+        let client = RemotingClient::new(config);
+        let admin = AdminClient::new(client.clone(), "");
+        match BrokerElectionMode::of(&admin, &broker.address).await? {
+            BrokerElectionMode::Fixed => Err(failover::fixed_roles_error(&pod)),
+            BrokerElectionMode::Controller(status) => {
+                let (group, id) = (&status.report.group, status.report.id);
+                let name_server = forward_name_server(kubectl, name)?;
+                let admin = AdminClient::new(client, &name_server.address);
+                failover::elect(&admin, group, Some(id), accept_loss)
+                    .await
+                    .map(drop)
+            }
+            BrokerElectionMode::DLedger(status) => {
+                let place = names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
+                let (group, ordinal) =
+                    place.with_context(|| failover::no_dledger_leader(&status.group))?;
+                let leader = names::broker_pod(name, group, ordinal);
+                let leader = ForwardedPort::open(kubectl, &leader, BROKER_PORT)?;
+                let to = Some(status.self_id.as_str());
+                failover::transfer_leadership(&admin, &leader.address, to, accept_loss)
+                    .await
+                    .map(drop)
+            }
+        }
+    })
+}
+
+/// The user and the certificate of the broker in this pod.
+fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Result<ClientConfig> {
+    let pod: Pod = serde_json::from_value(kubectl.json(&["get", "pod", pod])?)?;
+    let spec = pod.spec.unwrap_or_default();
+    let mut config = ClientConfig::default();
+    if let Some(signs) = password_rotation_of(&spec) {
+        let secret = names::internal_secret(cluster, signs.with);
+        let [access_key, secret_key] =
+            read_secret(kubectl, &secret, [security::USERNAME, security::PASSWORD])?;
+        let user = Credentials {
+            access_key,
+            secret_key,
+            security_token: None,
+        };
+        config.credentials = Some(user.into());
+    }
+    if let Some(tls) = tls_of(&spec) {
+        let keys = [security::CERTIFICATE, security::PRIVATE_KEY];
+        let [certificate, key] = read_secret(kubectl, &tls.secret, keys)?;
+        config.tls = Some(TlsContext::from_pem(&PemBundle {
+            certificate,
+            key,
+            // Kubernetes has made sure which pod is at the other end.
+            trust: None,
+        })?);
+    }
+    Ok(config)
+}
+
+fn read_secret(kubectl: &Kubectl, name: &str, keys: [&str; 2]) -> Result<[String; 2]> {
+    // The parser's error could quote the content.
+    let secret = serde_json::from_value::<Secret>(kubectl.json(&["get", "secret", name])?).ok();
+    let data = secret.and_then(|secret| secret.data).unwrap_or_default();
+    let read = |key: &str| {
+        let text = data
+            .get(key)
+            .and_then(|value| String::from_utf8(value.0.clone()).ok());
+        text.with_context(|| format!("the Secret {name} has no {key}"))
+    };
+    Ok([read(keys[0])?, read(keys[1])?])
+}
+
+/// Any name server will do, because it forwards to the controller's leader.
+fn forward_name_server(kubectl: &Kubectl, cluster: &str) -> Result<ForwardedPort> {
+    let of = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}=namesrv");
+    let mut list = kubectl.json(&["get", "pods", "-l", &of])?;
+    let pods: Vec<Pod> = serde_json::from_value(list["items"].take())?;
+    let is_ready = |pod: &&Pod| {
+        let mut conditions = pod
+            .status
+            .iter()
+            .flat_map(|s| s.conditions.iter().flatten());
+        conditions.any(|c| c.type_ == "Ready" && c.status == "True")
+    };
+    let mut forwarded = Err(anyhow::anyhow!("no name server of {cluster} is ready"));
+    for name in pods
+        .iter()
+        .filter(is_ready)
+        .flat_map(|pod| &pod.metadata.name)
+    {
+        forwarded = ForwardedPort::open(kubectl, name, NAME_SERVER_PORT);
+        if forwarded.is_ok() {
+            break;
+        }
+    }
+    forwarded
+}

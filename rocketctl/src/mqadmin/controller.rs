@@ -1,0 +1,271 @@
+//! Commands for controller mode.
+
+use std::collections::BTreeMap;
+
+use admin::AdminClient;
+use anyhow::{Context as _, Result, bail};
+use protocol::body::BrokerData;
+use protocol::controller::admin::{
+    CleanControllerBrokerDataRequestHeader, ElectMasterRequestHeader,
+};
+use protocol::{RemotingCommand, request_code};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MqadminCommand, MqadminCommandContext, MqadminOptionKind, MqadminOptionSpec, flag, opt, repeat,
+    required, value,
+};
+
+pub(super) const CONTROLLER: MqadminOptionSpec = required(
+    'a',
+    "controllerAddress",
+    "A name server with the controller, host:port",
+);
+const GROUP: MqadminOptionSpec = opt(
+    None,
+    "brokerName",
+    MqadminOptionKind::Needed,
+    "Broker name, also as -bn",
+);
+const SHOWN_GROUP: MqadminOptionSpec = value('b', "brokerName", "Broker name");
+const SHOWN_CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const INTERVAL: MqadminOptionSpec = value('i', "interval", "Repeat after this many seconds");
+
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
+        "getControllerMetaData",
+        "The leader and the name servers of the controller",
+        &[CONTROLLER],
+        |call| Box::pin(metadata(call)),
+    ),
+    MqadminCommand::query(
+        "getSyncStateSet",
+        "The master of a group, and which members are in sync",
+        &[CONTROLLER, SHOWN_GROUP, SHOWN_CLUSTER, INTERVAL],
+        |call| {
+            Box::pin(async move {
+                repeat(call.number("interval")?, async || sync_state(&call).await).await
+            })
+        },
+    )
+    .one_of(&["brokerName", "clusterName"]),
+    MqadminCommand::query(
+        "getBrokerEpoch",
+        "Where each epoch begins in the logs of brokers",
+        &[SHOWN_GROUP, SHOWN_CLUSTER, INTERVAL],
+        |call| {
+            Box::pin(
+                async move { repeat(call.number("interval")?, async || epochs(&call).await).await },
+            )
+        },
+    )
+    .one_of(&["brokerName", "clusterName"]),
+    MqadminCommand::action(
+        "electMaster",
+        "Makes a member that is in sync the master of its group",
+        &[
+            CONTROLLER,
+            required(
+                'b',
+                "brokerId",
+                "The member's id, as getSyncStateSet shows it",
+            ),
+            GROUP,
+            required('c', "clusterName", "Cluster name"),
+        ],
+        |call| Box::pin(elect_master(call)),
+    ),
+    MqadminCommand::action(
+        "cleanBrokerMetadata",
+        "Makes the controller forget stopped members, or a stopped group",
+        &[
+            CONTROLLER,
+            value(
+                'b',
+                "brokerControllerIdsToClean",
+                "Member ids, such as 1;2 (default: the whole group)",
+            ),
+            GROUP,
+            value('c', "clusterName", "Cluster name"),
+            flag(
+                'l',
+                "cleanLivingBroker",
+                "Without effect: running members are never forgotten",
+            ),
+        ],
+        |call| Box::pin(clean(call)),
+    ),
+];
+
+fn controller(call: &MqadminCommandContext) -> AdminClient {
+    AdminClient::new(call.admin.client().clone(), call.require(CONTROLLER.long))
+}
+
+/// As Java prints a value that may be missing.
+fn or_null(value: Option<&impl ToString>) -> String {
+    value.map_or_else(|| "null".to_owned(), ToString::to_string)
+}
+
+async fn metadata(call: MqadminCommandContext) -> Result<()> {
+    let address = call
+        .require(CONTROLLER.long)
+        .split(';')
+        .next()
+        .unwrap_or_default();
+    let found = call.admin.controller_metadata(address).await?;
+    call.output.show(&found, || {
+        say!("\n#ControllerGroup\t{}", found.group);
+        say!(
+            "#ControllerLeaderId\t{}",
+            or_null(found.controller_leader_id.as_ref())
+        );
+        say!(
+            "#ControllerLeaderAddress\t{}",
+            or_null(found.controller_leader_address.as_ref())
+        );
+        for peer in found.peers.split_terminator(';') {
+            say!("#Peer:\t{peer}");
+        }
+    })
+}
+
+/// The registered groups that `-b` or `-c` selects.
+async fn selected_groups(call: &MqadminCommandContext) -> Result<Vec<BrokerData>> {
+    let all = call
+        .admin
+        .cluster_info()
+        .await?
+        .broker_addr_table
+        .into_values();
+    let (name, cluster) = (call.get("brokerName"), call.require("clusterName"));
+    let is_selected =
+        |data: &BrokerData| name.map_or(data.cluster == cluster, |name| data.broker_name == name);
+    let found: Vec<_> = all.filter(is_selected).collect();
+    if found.is_empty() {
+        bail!("no broker of {} is registered", name.unwrap_or(cluster));
+    }
+    Ok(found)
+}
+
+async fn sync_state(call: &MqadminCommandContext) -> Result<()> {
+    let names = match call.get("brokerName") {
+        Some(name) => vec![name.to_owned()],
+        None => (selected_groups(call).await?.into_iter())
+            .map(|data| data.broker_name)
+            .collect(),
+    };
+    let groups = controller(call)
+        .sync_state(&names)
+        .await?
+        .replicas_info_table;
+    if groups.is_empty() {
+        bail!(
+            "the controller has elected no master for {}",
+            names.join(", ")
+        );
+    }
+    call.output.show(&groups, || {
+        for (name, group) in &groups {
+            say!("\n#brokerName\t{name}");
+            say!("#MasterBrokerId\t{}", or_null(group.master_broker_id.as_ref()));
+            say!("#MasterAddr\t{}", or_null(group.master_address.as_ref()));
+            say!("#MasterEpoch\t{}", group.master_epoch);
+            say!("#SyncStateSetEpoch\t{}", group.sync_state_set_epoch);
+            say!("#SyncStateSetNums\t{}", group.in_sync_replicas.len());
+            for (title, replicas) in [
+                ("InSyncReplica", &group.in_sync_replicas),
+                ("NotInSyncReplica", &group.not_in_sync_replicas),
+            ] {
+                for replica in replicas {
+                    say!(
+                        "\n{title}:\tReplicaIdentity{{brokerName='{name}', brokerId={}, brokerAddress='{}', alive={}}}",
+                        replica.broker_id,
+                        replica.broker_address,
+                        replica.alive
+                    );
+                }
+            }
+        }
+    })
+}
+
+/// The response to GET_BROKER_EPOCH_CACHE (1007).
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct EpochEntryCache {
+    cluster_name: String,
+    broker_name: String,
+    broker_id: i64,
+    epoch_list: Vec<EpochEntry>,
+    max_offset: i64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct EpochEntry {
+    epoch: i64,
+    start_offset: i64,
+    end_offset: i64,
+}
+
+async fn epochs(call: &MqadminCommandContext) -> Result<()> {
+    let groups = selected_groups(call).await?.into_iter();
+    let mut found = BTreeMap::new();
+    for address in groups.flat_map(|data| data.broker_addrs.into_values()) {
+        let request = RemotingCommand::request(request_code::GET_BROKER_EPOCH_CACHE);
+        let response = call.admin.call(&address, request).await?;
+        let mut cache: EpochEntryCache = response
+            .json()
+            .with_context(|| format!("response of {address}"))?;
+        if let Some(last) = cache.epoch_list.last_mut() {
+            last.end_offset = cache.max_offset;
+        }
+        found.insert(address, cache);
+    }
+    call.output.show(&found, || {
+        for (address, cache) in &found {
+            say!("\n#clusterName\t{}", cache.cluster_name);
+            say!("#brokerName\t{}", cache.broker_name);
+            say!("#brokerAddr\t{address}");
+            say!("#brokerId\t{}", cache.broker_id);
+            for entry in &cache.epoch_list {
+                say!(
+                    "#Epoch: EpochEntry{{epoch={}, startOffset={}, endOffset={}}}",
+                    entry.epoch,
+                    entry.start_offset,
+                    entry.end_offset
+                );
+            }
+        }
+    })
+}
+
+async fn elect_master(call: MqadminCommandContext) -> Result<()> {
+    let fields = ElectMasterRequestHeader {
+        cluster_name: call.require("clusterName").to_owned(),
+        broker_name: call.require("brokerName").to_owned(),
+        broker_id: call.number("brokerId")?,
+        accept_loss: false,
+    };
+    let elected = controller(&call).elect_master(&fields).await?;
+    say!("\n#ClusterName\t{}", fields.cluster_name);
+    say!("#BrokerName\t{}", fields.broker_name);
+    say!("#BrokerMasterAddr\t{}", elected.master_address);
+    say!("#MasterEpoch\t{}", elected.master_epoch);
+    say!("#SyncStateSetEpoch\t{}", elected.sync_state_set_epoch);
+    Ok(())
+}
+
+async fn clean(call: MqadminCommandContext) -> Result<()> {
+    let fields = CleanControllerBrokerDataRequestHeader {
+        cluster_name: call.require("clusterName").to_owned(),
+        broker_name: call.require("brokerName").to_owned(),
+        broker_controller_ids_to_clean: call.require("brokerControllerIdsToClean").to_owned(),
+    };
+    controller(&call).clean_broker_metadata(&fields).await?;
+    say!(
+        "clear broker {} metadata from controller success! ",
+        fields.broker_name
+    );
+    Ok(())
+}
