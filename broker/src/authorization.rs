@@ -565,13 +565,8 @@ impl Principal {
     }
 
     /// Adds this principal to a request that is forwarded to another broker.
-    pub(crate) fn name_in(&self, mut request: RemotingCommand) -> RemotingCommand {
-        if self.identity.is_some() {
-            request = request
-                .with_ext(PRINCIPAL_ADDRESS, self.address.to_string())
-                .with_ext(PRINCIPAL_USER, self.user().unwrap_or_default());
-        }
-        request
+    pub(crate) fn name_in(&self, request: RemotingCommand) -> RemotingCommand {
+        name_client(request, self.address, self.user())
     }
 
     /// The client for which this principal has forwarded a request.
@@ -606,6 +601,18 @@ impl Principal {
         let user = user.filter(|name| !name.is_empty());
         Ok(authorizer.principal(ClientProtocol::Forwarded, address, user))
     }
+}
+
+/// Adds a client to a request that is forwarded to another broker. It replaces what the client has
+/// said about itself.
+pub(crate) fn name_client(
+    request: RemotingCommand,
+    address: SocketAddr,
+    user: Option<&str>,
+) -> RemotingCommand {
+    request
+        .with_ext(PRINCIPAL_ADDRESS, address.to_string())
+        .with_ext(PRINCIPAL_USER, user.unwrap_or_default())
 }
 
 /// A request that needs these resources and nothing else.

@@ -50,10 +50,10 @@ use crate::ha::{self, HaService, metadata_sync};
 use crate::http::HealthProbeState;
 use crate::master_services::MasterOnlyServices;
 use crate::messaging::compaction::CompactionService;
-use crate::messaging::{group_commit, pull, transaction_check};
+use crate::messaging::{forward, group_commit, pull, transaction_check};
 use crate::processor::{self, RequestDispatcher};
 use crate::state_log::StateLogService;
-use crate::{dledger, gateway, registration};
+use crate::{dledger, gateway, registration, role_change};
 
 /// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
@@ -283,6 +283,7 @@ impl Broker {
             metadata_sync::start(state, broker.stop.clone()).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
         broker.follow_role_changes()?;
+        broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
         if let (Some(prepared), Some(tables), Some(group)) =
             (prepared, tables, state.node.settings.dledger.clone())
         {
@@ -513,6 +514,7 @@ impl Broker {
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
+        forward::drain(state).await;
         let state_log = Arc::clone(&state.state_log);
         let _ = tokio::task::spawn_blocking(move || state_log.tick()).await;
         self.ha.drained(state, drain).await;

@@ -11,6 +11,7 @@ pub mod cli;
 mod context;
 pub mod http;
 mod request_error;
+mod role_change;
 
 pub mod processor;
 mod proxy_config;

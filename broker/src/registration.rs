@@ -60,6 +60,10 @@ const PROPAGATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval in which a slave asks again when the name servers know no master of its group.
 const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a former master waits for its successor's registration, and how often it looks.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// A master that restarts, or starts after its slave, is back within this time.
 const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
 
@@ -108,6 +112,7 @@ pub fn start(
         changes: 0,
         unresolved: BTreeMap::new(),
         masterless: MissingMasterTracker::default(),
+        was_master: false,
     };
     std::thread::Builder::new()
         .name("registration".to_owned())
@@ -248,6 +253,8 @@ struct NamesrvRegistrationWorker {
     /// Entries of `namesrvAddr` that could not be resolved.
     unresolved: BTreeMap<String, LogThrottle>,
     masterless: MissingMasterTracker,
+    /// Name servers may still show this broker as the elected master.
+    was_master: bool,
 }
 
 impl NamesrvRegistrationWorker {
@@ -266,6 +273,7 @@ impl NamesrvRegistrationWorker {
                 self.look_up(&broker).await;
                 next_lookup = Instant::now() + interval(&broker);
             }
+            self.await_successor(&broker).await;
             self.register_due(&broker);
             if Instant::now() >= next_heartbeat {
                 next_heartbeat = Instant::now() + self.send_heartbeats(&broker);
@@ -408,6 +416,34 @@ impl NamesrvRegistrationWorker {
         self.publish();
     }
 
+    /// A former master stays in the routes until its successor has taken its place, because it can
+    /// forward requests. A client that found no master would keep that route for 30 s.
+    async fn await_successor(&mut self, broker: &BrokerState) {
+        let role = broker.node.role.current();
+        if role.term == 0 || role.role == ReplicaRole::Master || !self.was_master {
+            return;
+        }
+        self.was_master = false;
+        let mut waits = JoinSet::new();
+        for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
+            let (client, address) = (self.client.clone(), address.to_string());
+            let (name, own) = (
+                broker.node.name().to_owned(),
+                broker.node.address().to_owned(),
+            );
+            waits.spawn(async move {
+                while master_at(&client, &address, &name).await.as_ref() == Some(&own) {
+                    tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
+                }
+            });
+        }
+        let mut roles = broker.node.role.subscribe();
+        tokio::select! {
+            _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, waits.join_all()) => {}
+            _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
+        }
+    }
+
     fn all_due(&mut self) {
         let now = Instant::now();
         for server in self.servers.values_mut() {
@@ -430,6 +466,7 @@ impl NamesrvRegistrationWorker {
         if !self.servers.values().any(due) {
             return;
         }
+        self.was_master = role.role == ReplicaRole::Master;
         let full = RegistrationRequest::new(broker, &role, RegistrationTopics::All, self.changes);
         // A slave learns its master's address only from the response to a complete registration. In
         // a dledger group the master must always register completely, because another member that
@@ -661,6 +698,7 @@ impl NamesrvRegistrationWorker {
     /// may be the master by now and have id 0. So a former master first registers with an id of its
     /// own, which removes only its own address from id 0, and then unregisters that id.
     async fn unregister(&mut self, broker: &BrokerState) {
+        self.await_successor(broker).await;
         let mut calls = JoinSet::new();
         let own = broker
             .node
@@ -1013,6 +1051,15 @@ async fn call(
             response.remark.unwrap_or_default()
         ))
     }
+}
+
+/// The master of a broker group according to one name server.
+async fn master_at(client: &RemotingClient, name_server: &str, group: &str) -> Option<String> {
+    let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
+    let response = call(client, name_server, request, UNREGISTER_TIMEOUT).await;
+    let mut info: ClusterInfo = json::from_slice(&response.ok()?.body).ok()?;
+    let group = info.broker_addr_table.get_mut(group)?;
+    group.broker_addrs.remove(&MASTER_ID)
 }
 
 /// Creates a topic on every other master of the cluster, so that its load does not stay on the

@@ -12,6 +12,8 @@ pub(crate) struct RequestError {
     pub(crate) remark: String,
     /// What forbids a pull; 0 for other requests.
     pub(crate) forbidden: i32,
+    /// Nothing has changed, and a master would have served the request.
+    pub(crate) is_not_master: bool,
 }
 
 /// What forbids a pull, for clients of 5.x (upstream `ForbiddenType`).
@@ -29,6 +31,15 @@ impl RequestError {
             code,
             remark: remark.into(),
             forbidden: 0,
+            is_not_master: false,
+        }
+    }
+
+    /// A request that this broker does not take, but the next master may.
+    pub(crate) fn not_master(code: i32, remark: impl Into<String>) -> Self {
+        Self {
+            is_not_master: true,
+            ..Self::new(code, remark)
         }
     }
 

@@ -427,13 +427,17 @@ moves() {
 old_one() { [[ $(cluster_table "$net.4:$namesrv_port") = *broker-o* ]]; }
 # Unmodified clients use a dledger group while it loses its master.
 elected() {
-  local namesrv=$net.3:$namesrv_port k pids_of=
+  local namesrv=$net.3:$namesrv_port k failover pids_of=
   for k in 0 1 2; do pids_of=$pids_of${pids_of:+,}$net.$((21 + k)):30911=$(cat "$work/broker-d$k.pid"); done
   "$out/go-clients" -namesrv "$namesrv" > "$work/dledger-go.out" & k=$!
   jvm_extra=-Drocketcluster.elected=true client 5.3.3 scenarios --only "${SCENARIOS:-}" --suffix d533
   wait $k
   cat "$work/dledger-go.out"
-  client 4.9.8 failover --name broker-d --pids "$pids_of"
+  client 4.9.8 failover --name broker-d --pids "$pids_of" & failover=$!
+  while kill -0 $failover 2>/dev/null; do # the killed member comes back, as on Kubernetes
+    for k in 0 1 2; do kill -0 "$(cat "$work/broker-d$k.pid")" 2>/dev/null || start_mortal broker-d$k; done
+    read -rt 0.5 <> <(:) || :
+  done
   moves
 }
 # The 5.x client for Java sends and receives 10,000 messages, while its broker is killed and restarted (broker-r), or while a dledger group loses its master (broker-e).

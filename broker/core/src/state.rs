@@ -16,7 +16,8 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::client::{
-    ClientConnectionTable, ConsumerManager, ProducerManager, RegistrationLedger, TopicRouteCache,
+    ClientConnectionTable, ConsumerManager, ForcedRebalanceTable, ForwardingState, ProducerManager,
+    RegistrationLedger, TopicRouteCache,
 };
 use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
@@ -149,7 +150,11 @@ pub struct ClientManagers {
     /// Limits what the tables of consumers and producers hold.
     pub registrations: RegistrationLedger,
     /// Locks of ordered consumers.
-    pub locks: RebalanceLockManager,
+    pub locks: Arc<RebalanceLockManager>,
+    /// Consumers that a new master makes rebalance.
+    pub forced_rebalances: ForcedRebalanceTable,
+    /// Requests that are forwarded to the master.
+    pub forwarding: ForwardingState,
 }
 
 /// Threads and memory for requests that are not served on their connection's task.
@@ -263,6 +268,10 @@ impl BrokerState {
         timers: Arc<TimerMessageService>,
     ) -> Self {
         let (masters, name_servers) = (node.client(), node.name_server_client());
+        let clients = ClientManagers::default();
+        if node.role.current().term != 0 {
+            state_log.include_locks(Arc::clone(&clients.locks));
+        }
         Self {
             routes: TopicRouteCache::new(name_servers.clone(), &node.settings.raw.namesrv_addr),
             name_servers,
@@ -271,7 +280,7 @@ impl BrokerState {
             store,
             metadata,
             state_log,
-            clients: ClientManagers::default(),
+            clients,
             acks,
             held: PullRequestHoldService::default(),
             cold_reads: ColdReadLimiter::default(),
@@ -540,6 +549,9 @@ impl BrokerState {
     /// Called when an elected master's log may lose messages that are not committed. Answers all
     /// waiting sends with "outcome unknown".
     pub fn mark_pending_unknown(&self) {
+        // Another thread may be about to answer those that are committed.
+        let replicated = self.replicas.replicated_position();
+        self.acks.release(&self.store.watermarks(), replicated);
         self.acks.begin_epoch();
         self.state_log.end_writing();
         self.schedule.roll_back();

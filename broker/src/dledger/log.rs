@@ -281,9 +281,8 @@ impl RaftFrameAppendHook for RaftFrameStamper {
             .gate
             .stamp_as(entry.term, entry.index, kind, position, len)
             .map_err(|why| match why {
-                RaftProposalRejection::NotLeader => PutError::NotLeader,
-                RaftProposalRejection::Paused => {
-                    PutError::Busy("the group is changing its members or its leader")
+                RaftProposalRejection::NotLeader | RaftProposalRejection::Paused => {
+                    PutError::NotLeader
                 }
                 RaftProposalRejection::Full => PutError::Busy(
                     "too many messages are waiting for the other members of the group",

@@ -12,6 +12,7 @@ use grpc::code;
 use grpc::message::*;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
+    PopMessageRequestHeader,
 };
 use protocol::{RemotingCommand, request_code};
 
@@ -19,7 +20,7 @@ use super::delivery::DeliveryStream;
 use super::session::LEASE_MS;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of, topic_of};
 use crate::authorization::Authorized;
-use crate::messaging::forward::forward_to_master;
+use crate::messaging::forward::{ForwardPolicy, MasterLink};
 use crate::messaging::group_commit;
 use crate::messaging::leases::{self, AckOutcome, PoppedMessageId};
 use crate::messaging::pop::{
@@ -121,14 +122,22 @@ impl GrpcGateway {
             connection: session.id(),
             quota_slots: &session.quota_slots,
         };
+        let asked = request.long_polling_timeout.map(|time| time.millis());
+        let poll = poll_time(asked, caller.call.timeout());
+        // Nobody would renew these leases. If one ended, the next message of its queue would be
+        // handled at the same time. The consumer finds the master with its next assignment.
+        let may_forward = !(is_ordered && is_push);
+        if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
+        {
+            let poll = poll.saturating_sub(received.elapsed());
+            return Box::pin(self.receive_from_master(&link, &subject, options, poll)).await;
+        }
         let job = Arc::new(pop_request::validate(
             broker,
             &broker.node.config(),
             &subject,
             options,
         )?);
-        let asked = request.long_polling_timeout.map(|time| time.millis());
-        let poll = poll_time(asked, caller.call.timeout());
         let popped = match pop::attempt(broker, &job) {
             PopAttemptOutcome::Popped(popped) => *popped,
             PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
@@ -172,13 +181,43 @@ impl GrpcGateway {
         Ok(DeliveryStream::new(broker, &job, popped))
     }
 
+    async fn receive_from_master(
+        &self,
+        link: &Arc<MasterLink>,
+        subject: &Authorized<ConsumeRequest<'_>>,
+        options: PopOptions<'_>,
+        poll: Duration,
+    ) -> Result<DeliveryStream, Status> {
+        let header = PopMessageRequestHeader {
+            consumer_group: subject.group.to_string(),
+            topic: subject.topic.to_string(),
+            queue_id: options.queue_id,
+            max_msg_nums: options.max_count,
+            invisible_time: options.invisible_ms,
+            poll_time: i64::try_from(poll.as_millis()).unwrap_or(0),
+            init_mode: options.from_last.into(),
+            exp_type: Some(options.filter.0.to_owned()),
+            exp: Some(options.filter.1.to_owned()),
+            order: Some(options.attempt.is_some()),
+            attempt_id: options.attempt.map(String::from),
+            ..PopMessageRequestHeader::default()
+        };
+        let request = RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header);
+        let response = link.send(&self.broker, subject.principal(), request).await;
+        let response = RequestError::check(response.map_err(|_| no_message())?)?;
+        DeliveryStream::of_response(&self.broker, &subject.topic, &response).ok_or_else(|| {
+            let text = "the response of the master cannot be read";
+            Status::new(code::INTERNAL_SERVER_ERROR, text)
+        })
+    }
+
     /// Returns an entry for each of the request.
     pub(super) async fn acknowledge(
         &self,
         caller: &GrpcCaller,
         request: AckMessageRequest,
     ) -> Result<Vec<AckMessageResultEntry>, Status> {
-        self.session(caller)?;
+        let session = self.session(caller)?;
         let subject = self.consumer(
             caller,
             request_code::ACK_MESSAGE,
@@ -195,10 +234,10 @@ impl GrpcGateway {
             }
         };
         let mut entries: Vec<_> = request.entries.into_iter().map(entry).collect();
-        let outcomes = if self.broker.node.is_master() {
-            self.acknowledge_here(&subject, &handles).await?
-        } else {
-            Box::pin(self.acknowledge_at_master(&subject, &handles)).await
+        let policy = ForwardPolicy::AlsoWithFixedRoles;
+        let outcomes = match self.master_link(&session, policy).await? {
+            None => self.acknowledge_here(&subject, &handles).await?,
+            Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, &handles)).await,
         };
         let parsed = entries.iter_mut().filter(|entry| entry.status.is_none());
         for (entry, outcome) in parsed.zip(outcomes) {
@@ -213,6 +252,7 @@ impl GrpcGateway {
         handles: &[ReceiptHandle],
     ) -> Result<Vec<Status>, Status> {
         let broker = &self.broker;
+        pop_request::on_master(broker)?;
         leases::loaded(broker).await;
         let messages: Vec<PoppedMessageId> = handles.iter().map(Into::into).collect();
         let (mut writer, now) = (PopLeaseRecordWriter::default(), broker.node.clock.now_ms());
@@ -233,6 +273,7 @@ impl GrpcGateway {
 
     async fn acknowledge_at_master(
         &self,
+        link: &Arc<MasterLink>,
         subject: &Authorized<ConsumeRequest<'_>>,
         handles: &[ReceiptHandle],
     ) -> Vec<Status> {
@@ -245,7 +286,7 @@ impl GrpcGateway {
                 offset: handle.offset,
             };
             let request = RemotingCommand::request(subject.code).with_header(&header);
-            let response = self.ask_master(subject, &request).await;
+            let response = self.ask_master(link, subject.principal(), request).await;
             response.map_or_else(Status::from, |_| Status::ok())
         };
         let mut outcomes = Vec::with_capacity(handles.len());
@@ -265,7 +306,7 @@ impl GrpcGateway {
         request: ChangeInvisibleDurationRequest,
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
         let (broker, code) = (&self.broker, request_code::CHANGE_MESSAGE_INVISIBLETIME);
-        self.session(caller)?;
+        let session = self.session(caller)?;
         let subject = self.consumer(caller, code, request.group, request.topic)?;
         let invisible_ms = request.invisible_duration.unwrap_or_default().millis();
         if !(0..=*INVISIBLE_MS.end()).contains(&invisible_ms) {
@@ -275,14 +316,8 @@ impl GrpcGateway {
             ));
         }
         let handle = self.parse_handle(&request.receipt_handle)?;
-        let batch = if broker.node.is_master() {
-            leases::loaded(broker).await;
-            let (message, mut writer) = ((&handle).into(), PopLeaseRecordWriter::default());
-            let batch =
-                leases::change_invisible_time(broker, &subject, message, invisible_ms, &mut writer);
-            self.store_leases(&mut writer).await?;
-            batch.ok_or_else(expired_handle)?
-        } else {
+        let policy = ForwardPolicy::AlsoWithFixedRoles;
+        let batch = if let Some(link) = self.master_link(&session, policy).await? {
             let header = ChangeInvisibleTimeRequestHeader {
                 topic: stored_topic(&subject, &handle),
                 consumer_group: subject.group.to_string(),
@@ -292,13 +327,21 @@ impl GrpcGateway {
                 invisible_time: invisible_ms,
             };
             let request = RemotingCommand::request(code).with_header(&header);
-            let response = self.ask_master(&subject, &request).await?;
+            let response = self.ask_master(&link, subject.principal(), request).await?;
             let new: ChangeInvisibleTimeResponseHeader =
                 response.header().map_err(RequestError::from)?;
             PopBatchId {
                 start: handle.offset,
                 pop_time: new.pop_time,
             }
+        } else {
+            pop_request::on_master(broker)?;
+            leases::loaded(broker).await;
+            let (message, mut writer) = ((&handle).into(), PopLeaseRecordWriter::default());
+            let batch =
+                leases::change_invisible_time(broker, &subject, message, invisible_ms, &mut writer);
+            self.store_leases(&mut writer).await?;
+            batch.ok_or_else(expired_handle)?
         };
         let handle = ReceiptHandle {
             batch,
@@ -379,14 +422,6 @@ impl GrpcGateway {
         let target = leases::store_for_response(&self.broker, writer)?;
         group_commit::write(&self.broker).await;
         target.wait(&self.broker, 0, Instant::now()).await
-    }
-
-    async fn ask_master(
-        &self,
-        subject: &Authorized<ConsumeRequest<'_>>,
-        request: &RemotingCommand,
-    ) -> Result<RemotingCommand, RequestError> {
-        RequestError::check(forward_to_master(&self.broker, subject.principal(), request).await?)
     }
 }
 

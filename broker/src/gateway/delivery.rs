@@ -2,6 +2,7 @@
 //! the other into the same value, whose strings keep their memory, and only when the client is
 //! ready for them.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,8 +15,10 @@ use grpc::message::{
 };
 use md5::Digest as _;
 use memory::MemoryReservation;
+use protocol::RemotingCommand;
 use protocol::compression::decompress;
-use protocol::message::{MessageRecordView, properties, property, sys_flag};
+use protocol::header::PopMessageResponseHeader;
+use protocol::message::{MessageRecordView, properties, property, records, sys_flag};
 
 use super::messages::{self, BORN_HOST, PRIORITY, RESERVED, TRACE_CONTEXT, TransactionId};
 use crate::messaging::pop::{PopResult, ValidatedPopRequest};
@@ -57,20 +60,81 @@ impl DeliveryStream {
             records: part.records,
             repeats: part.repeats.into_vec().into_iter(),
         });
+        Self {
+            parts: parts.collect(),
+            _memory: popped.memory,
+            count,
+            ..Self::of_records(
+                broker,
+                job.topic.name(),
+                job.invisible_ms,
+                popped.records.freeze(),
+            )
+        }
+    }
+
+    /// The messages in the master's response to a pop; `None` if it cannot be read.
+    pub(super) fn of_response(
+        broker: &BrokerState,
+        topic: &str,
+        response: &RemotingCommand,
+    ) -> Option<Self> {
+        let header: PopMessageResponseHeader = response.header().ok()?;
+        let body = response.body.clone();
+        let mut stream = Self::of_records(broker, topic, header.invisible_time, body);
+        stream._memory = Some(broker.node.memory.responses.charge(response.body.len()));
+        // Each entry of these lists is the kind of the topic, the queue, and a value.
+        let starts = header.start_offset_info.as_deref()?.split(';');
+        let offsets = header.msg_offset_info.as_deref()?.split(';');
+        let counts = header.order_count_info.as_deref().unwrap_or_default();
+        let counts: HashMap<&str, &str> = counts
+            .split(';')
+            .filter_map(|c| c.rsplit_once(' '))
+            .collect();
+        let (mut all, mut end) = (records(&response.body), 0);
+        for (start, offsets) in starts.zip(offsets) {
+            let (source, rest) = start.split_once(' ')?;
+            let (queue, start) = rest.split_once(' ')?;
+            let (begin, mut repeats) = (end, Vec::new());
+            for offset in offsets.rsplit_once(' ')?.1.split(',') {
+                end += all.next()?.ok()?.size;
+                stream.count += 1;
+                let count = counts.get(&*format!("{source} qo{queue}%{offset}"));
+                repeats.extend(count.and_then(|count| count.parse::<u16>().ok()));
+            }
+            let handle = format!(
+                "{start} {} {} {} {source} {} {queue} ",
+                header.pop_time,
+                header.invisible_time,
+                header.revive_qid,
+                broker.node.name()
+            );
+            stream.parts.push(DeliveredBatch {
+                records: begin..end,
+                handle_prefix: handle,
+                repeats: repeats.into_iter(),
+            });
+        }
+        stream.parts.reverse();
+        Some(stream)
+    }
+
+    /// A stream without parts.
+    fn of_records(broker: &BrokerState, topic: &str, invisible_ms: i64, records: Bytes) -> Self {
         let message = Message {
             // Also for the messages of a retry topic.
-            topic: Some(Resource::named(job.topic.name())),
+            topic: Some(Resource::named(topic)),
             system_properties: Some(SystemProperties {
-                invisible_duration: Some(messages::duration(job.invisible_ms)),
+                invisible_duration: Some(messages::duration(invisible_ms)),
                 ..SystemProperties::default()
             }),
             ..Message::default()
         };
         Self {
-            parts: parts.collect(),
-            records: popped.records.freeze(),
-            _memory: popped.memory,
-            count,
+            parts: Vec::new(),
+            records,
+            _memory: None,
+            count: 0,
             is_begun: false,
             now_ms: broker.node.clock.now_ms(),
             translator: MessageTranslator::default(),

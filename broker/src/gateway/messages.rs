@@ -4,11 +4,12 @@
 use std::borrow::Cow;
 use std::io::Read;
 
+use broker_core::metadata::topic::Topic;
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use grpc::code;
 use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
-use protocol::message::{java_string_hash, property, push_property};
+use protocol::message::{java_string_hash, property, push_property, sys_flag};
 use protocol::response_code;
 
 use crate::request_error::RequestError;
@@ -96,6 +97,21 @@ pub(super) struct ValidatedGrpcMessage {
     /// See [`message_type`].
     pub(super) kind: i32,
     pub(super) group: Option<String>,
+}
+
+impl ValidatedGrpcMessage {
+    /// The queue of its message group; -1 for any.
+    pub(super) fn queue_id(&self, topic: &Topic) -> i32 {
+        let (group, queues) = (self.group.as_deref(), topic.config.write_queue_nums);
+        group.map_or(-1, |group| queue_of_group(group, queues))
+    }
+
+    pub(super) fn sys_flag(&self) -> i32 {
+        match self.kind {
+            message_type::TRANSACTION => sys_flag::TRANSACTION_PREPARED,
+            _ => 0,
+        }
+    }
 }
 
 /// Checks a message in the same order as upstream. `most` is the limit for its body. Its properties

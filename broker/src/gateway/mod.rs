@@ -4,6 +4,7 @@
 
 mod consumer;
 mod delivery;
+mod forward;
 mod messages;
 mod producer;
 mod route;
@@ -272,10 +273,6 @@ impl GrpcGateway {
         closed.iter().for_each(|session| session.renew());
     }
 
-    async fn queues(&self, topic: &str) -> Result<Vec<MessageQueue>, Status> {
-        route::queues(&self.broker, self.way, topic).await
-    }
-
     fn is_ordered(&self, group: &str) -> bool {
         let config = self.broker.metadata.groups.find(group);
         config.is_some_and(|config| config.consume_message_orderly)
@@ -398,7 +395,11 @@ impl grpc::MessagingService for GrpcGateway {
         request: QueryRouteRequest,
     ) -> QueryRouteResponse {
         let found = async {
-            let mut message_queues = self.queues(&topic_of(request.topic)?).await?;
+            // Java's client tries the addresses in their order. Others take turns, or use only one.
+            let lists_members = from.call.language() == "JAVA";
+            let topic = topic_of(request.topic)?;
+            let mut message_queues =
+                route::queues(&self.broker, self.way, &topic, lists_members).await?;
             // A simple consumer asks one queue after the other, and would wait at each of an empty
             // broker.
             if from
@@ -422,7 +423,9 @@ impl grpc::MessagingService for GrpcGateway {
     ) -> QueryAssignmentResponse {
         let found = async {
             let group = group_of(request.group)?;
-            let queues = self.queues(&topic_of(request.topic)?).await?;
+            // Only the master renews leases, and push consumers ask again every 5 s.
+            let topic = topic_of(request.topic)?;
+            let queues = route::queues(&self.broker, self.way, &topic, false).await?;
             let assigned = route::assigned(queues, self.is_ordered(&group));
             if assigned.is_empty() {
                 return Err(Status::new(code::FORBIDDEN, "no queue can be read"));

@@ -1,23 +1,31 @@
 //! The calls of producers: send, end a transaction, recall.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
+use broker_core::node::role::ReplicaRole;
+use config::broker::BrokerConfig;
 use grpc::code;
 use grpc::message::*;
+use protocol::header::{
+    EndTransactionRequestHeader, RecallMessageRequestHeader, RecallMessageResponseHeader,
+};
 use protocol::message::sys_flag;
 use protocol::send::SendHeader;
-use protocol::{EscapedHeaderText, request_code, response_code};
+use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use smallvec::SmallVec;
 
-use super::messages::{self, TransactionId};
+use super::messages::{self, TransactionId, ValidatedGrpcMessage};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found, topic_of};
 use crate::authorization::Principal;
 use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
+use crate::messaging::forward::{ForwardPolicy, MasterLink};
 use crate::messaging::group_commit::{self, DurabilityTarget};
 use crate::messaging::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
@@ -28,6 +36,10 @@ use crate::messaging::recall::{RecallRequest, recall};
 use crate::messaging::transactions::TransactionDecision;
 use crate::messaging::worker::run_blocking;
 use crate::request_error::{RequestError, busy};
+
+/// Longest delay of a refusal while the master hands over. Clients repeat a send at once, and
+/// only twice.
+const HANDOVER_WAIT: Duration = Duration::from_millis(500);
 
 thread_local! {
     /// Reused for the next message: those of the appender, and the properties as text.
@@ -73,7 +85,14 @@ impl GrpcGateway {
     ) -> Result<Vec<SendResultEntry>, Status> {
         let (broker, received) = (&self.broker, Instant::now());
         let session = self.session(caller)?;
+        if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
+            let principal = &caller.principal;
+            return Ok(
+                Box::pin(self.send_all_to_master(&link, &session, principal, request)).await,
+            );
+        }
         let mut entries = Vec::with_capacity(request.messages.len());
+        let mut is_handing_over = false;
         let mut pending = SmallVec::<[PendingSend; 1]>::new();
         {
             let appender = MessageAppender {
@@ -94,7 +113,12 @@ impl GrpcGateway {
                         entries.push(entry);
                         pending.push(appended);
                     }
-                    Err(status) => entries.push(failed(status)),
+                    Err(status) => {
+                        is_handing_over |= status.code == code::HA_NOT_AVAILABLE
+                            && broker.store.writable().is_ok()
+                            && broker.replicas.has_enough();
+                        entries.push(failed(status));
+                    }
                 }
             }
         }
@@ -119,7 +143,37 @@ impl GrpcGateway {
         if !delay.is_zero() {
             Box::pin(tokio::time::sleep_until((received + delay).into())).await;
         }
+        if is_handing_over && broker.node.role.current().term != 0 {
+            let mut roles = broker.node.role.subscribe();
+            let replaced = roles.wait_for(|role| role.role != ReplicaRole::Master);
+            let _ = Box::pin(tokio::time::timeout(HANDOVER_WAIT, replaced)).await;
+        }
         Ok(entries)
+    }
+
+    async fn send_all_to_master(
+        &self,
+        link: &Arc<MasterLink>,
+        session: &Arc<GrpcSession>,
+        principal: &Principal,
+        request: SendMessageRequest,
+    ) -> Vec<SendResultEntry> {
+        let mut entries = Vec::with_capacity(request.messages.len());
+        let mut responses = VecDeque::new();
+        let mut messages = request.messages.into_iter();
+        loop {
+            // One long message at a time is copied for the link.
+            while (responses.is_empty() || !link.is_congested())
+                && let Some(message) = messages.next()
+            {
+                responses.push_back(self.send_to_master(link, session, principal, message));
+            }
+            entries.push(match responses.pop_front() {
+                Some(Ok(response)) => response.await.unwrap_or_else(failed),
+                Some(Err(status)) => failed(status),
+                None => return entries,
+            });
+        }
     }
 
     pub(super) async fn end(
@@ -128,7 +182,7 @@ impl GrpcGateway {
         request: grpc::message::EndTransactionRequest,
     ) -> Result<EndTransactionResponse, Status> {
         let (broker, received) = (&self.broker, Instant::now());
-        self.session(caller)?;
+        let session = self.session(caller)?;
         let topic = topic_of(request.topic)?;
         let id = TransactionId::parse(&request.transaction_id).ok_or_else(|| {
             Status::new(
@@ -147,6 +201,24 @@ impl GrpcGateway {
                 _ => TransactionDecision::Unknown,
             },
         })?;
+        if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
+            let header = EndTransactionRequestHeader {
+                topic: ending.topic.clone(),
+                producer_group: ending.producer_group.clone(),
+                tran_state_table_offset: ending.queue_offset,
+                commit_log_offset: ending.position,
+                commit_or_rollback: match ending.decision {
+                    TransactionDecision::Commit => sys_flag::TRANSACTION_COMMIT,
+                    TransactionDecision::Rollback => sys_flag::TRANSACTION_ROLLBACK,
+                    TransactionDecision::Unknown => 0,
+                },
+                ..EndTransactionRequestHeader::default()
+            };
+            let request =
+                RemotingCommand::request(request_code::END_TRANSACTION).with_header(&header);
+            self.ask_master(&link, &caller.principal, request).await?;
+            return Ok(EndTransactionResponse::default());
+        }
         let ended = {
             let appender = MessageAppender {
                 broker,
@@ -169,7 +241,7 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: RecallMessageRequest,
     ) -> Result<RecallMessageResponse, Status> {
-        self.session(caller)?;
+        let session = self.session(caller)?;
         let topic = topic_of(request.topic)?;
         let request = caller.principal.authorize(RecallRequest {
             producer_group: topic.clone(),
@@ -177,8 +249,19 @@ impl GrpcGateway {
             handle: request.recall_handle,
             is_forwarded: false,
         })?;
+        let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
+            None => recall(&self.broker, request).await?,
+            Some(link) => {
+                let header = RecallMessageRequestHeader::from(&*request);
+                let request =
+                    RemotingCommand::request(request_code::RECALL_MESSAGE).with_header(&header);
+                let response = self.ask_master(&link, &caller.principal, request).await?;
+                let recalled = response.header::<RecallMessageResponseHeader>();
+                recalled.map_err(RequestError::from)?.msg_id
+            }
+        };
         Ok(RecallMessageResponse {
-            message_id: recall(&self.broker, request).await?,
+            message_id,
             ..RecallMessageResponse::default()
         })
     }
@@ -189,6 +272,32 @@ fn failed(status: Status) -> SendResultEntry {
         status: Some(status),
         ..SendResultEntry::default()
     }
+}
+
+/// Checks a message for its topic. Its properties replace the content of `properties`.
+#[inline]
+pub(super) fn check_message(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    topic: &Topic,
+    message: Message,
+    properties: &mut Vec<u8>,
+) -> Result<ValidatedGrpcMessage, Status> {
+    let (name, attributes) = (topic.name(), &topic.config.attributes);
+    let max_body = usize::try_from(config.max_message_size).unwrap_or(0);
+    let mut sent = messages::validate_message(name, message, max_body, properties)?;
+    let attribute = attributes.get("message.type").map(String::as_str);
+    if !messages::accepted_message_types(attribute).contains(&sent.kind) {
+        let kind = attribute.unwrap_or("NORMAL");
+        return Err(Status::new(
+            code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
+            format!("the topic {name} takes only messages of the type {kind}"),
+        ));
+    }
+    if sent.born_timestamp == 0 {
+        sent.born_timestamp = broker.node.clock.now_ms();
+    }
+    Ok(sent)
 }
 
 /// Checks a message and appends it. `entry` is its index in the request, and `previous` the last
@@ -211,34 +320,15 @@ fn append(
             light_queue.as_ref().ok_or_else(|| topic_not_found(&name))?
         }
     };
-    let max_body = usize::try_from(appender.config.max_message_size).unwrap_or(0);
     BUFFERS.with_borrow_mut(|(buffers, properties)| {
-        let sent = messages::validate_message(&name, message, max_body, properties)?;
-        let attribute = topic
-            .config
-            .attributes
-            .get("message.type")
-            .map(String::as_str);
-        if !messages::accepted_message_types(attribute).contains(&sent.kind) {
-            let kind = attribute.unwrap_or("NORMAL");
-            return Err(Status::new(
-                code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
-                format!("the topic {name} takes only messages of the type {kind}"),
-            ));
-        }
+        let sent = check_message(broker, appender.config, topic, message, properties)?;
         let is_half = sent.kind == message_type::TRANSACTION;
-        let (group, queues) = (sent.group.as_deref(), topic.config.write_queue_nums);
         let mut header = SendHeader::default();
         header.topic = name.as_str().into();
-        header.queue_id = group.map_or(-1, |group| messages::queue_of_group(group, queues));
+        header.queue_id = sent.queue_id(topic);
         header.properties = EscapedHeaderText::plain(properties);
-        header.born_timestamp = match sent.born_timestamp {
-            0 => broker.node.clock.now_ms(),
-            time => time,
-        };
-        if is_half {
-            header.sys_flag = sys_flag::TRANSACTION_PREPARED;
-        }
+        header.born_timestamp = sent.born_timestamp;
+        header.sys_flag = sent.sys_flag();
         let request = principal.authorize(ProducerSendRequest {
             code: request_code::SEND_MESSAGE_V2,
             header: &header,

@@ -23,11 +23,13 @@ pub(super) struct GrpcEndpointMapping {
     pub(super) is_outside: bool,
 }
 
-/// The queues of a topic on all masters, in an order that does not change.
+/// The queues of a topic on all masters, in an order that does not change. With `lists_members`,
+/// those of this broker's group have the addresses of all its members if it elects its master.
 pub(super) async fn queues(
     broker: &BrokerState,
     way: GrpcEndpointMapping,
     topic: &str,
+    lists_members: bool,
 ) -> Result<Vec<MessageQueue>, Status> {
     let known = broker.metadata.topics.get(topic);
     let route = broker.routes.topic_route(topic).await;
@@ -56,9 +58,11 @@ pub(super) async fn queues(
             None => endpoints(&inside),
         }
     };
+    let is_elected = broker.node.role.current().term != 0;
     let queues = of_route(
         &route,
         topic,
+        (lists_members && is_elected).then(|| broker.node.name()),
         reached,
         messages::accepted_message_types(attribute),
     );
@@ -93,10 +97,11 @@ fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
 }
 
 /// `reached` finds the endpoints of the broker with this remoting address. Brokers that clients
-/// cannot reach are left out.
+/// cannot reach are left out. Every member of the group `forwarding` serves clients.
 fn of_route(
     route: &TopicRouteData,
     topic: &str,
+    forwarding: Option<&str>,
     reached: impl Fn(&str) -> Option<Endpoints>,
     types: &[i32],
 ) -> Vec<MessageQueue> {
@@ -105,12 +110,20 @@ fn of_route(
     let mut queues = Vec::new();
     for data in all {
         let brokers = &mut route.broker_datas.iter();
-        let master = brokers
-            .find(|broker| broker.broker_name == data.broker_name)
-            .and_then(|broker| broker.broker_addrs.get(&0));
-        let Some(endpoints) = master.and_then(|address| reached(address)) else {
+        let group = brokers.find(|broker| broker.broker_name == data.broker_name);
+        let members = group.into_iter().flat_map(|group| &group.broker_addrs);
+        let mut serving = members
+            .filter(|(id, _)| **id == 0 || forwarding == Some(&data.broker_name))
+            .filter_map(|(_, address)| reached(address));
+        let Some(mut endpoints) = serving.next() else {
             continue;
         };
+        // Clients refuse a list of host names.
+        let kind = endpoints.scheme;
+        let others = serving.filter(|other| other.scheme == kind && kind != scheme::DOMAIN_NAME);
+        endpoints
+            .addresses
+            .extend(others.flat_map(|other| other.addresses));
         let count = |is_allowed: bool, count: i32| if is_allowed { count } else { 0 };
         let read = count(perm::is_readable(data.perm), data.read_queue_nums);
         let write = count(perm::is_writable(data.perm), data.write_queue_nums);
@@ -207,7 +220,7 @@ mod tests {
             ..TopicRouteData::default()
         };
         let reached = |address: &str| endpoints(&grpc_address(address, -2_830)?);
-        let queues = of_route(&route, "T", reached, &[1]);
+        let queues = of_route(&route, "T", None, reached, &[1]);
         let place = |queue: &MessageQueue| {
             let endpoints = queue.broker.as_ref().unwrap().endpoints.as_ref().unwrap();
             let address = &endpoints.addresses[0];
@@ -225,5 +238,14 @@ mod tests {
         let shared: Vec<String> = assigned(queues.clone(), false).iter().map(place).collect();
         assert_eq!(shared, ["10.0.0.1:8081 -1 2", "host:8091 -1 4"]);
         assert_eq!(assigned(queues, true).len(), 3);
+
+        let hosts = |group: &str| {
+            let mut queues = of_route(&route, "T", Some(group), reached, &[1]).into_iter();
+            let queue = queues.find(|queue| queue.broker.as_ref().unwrap().name == group);
+            let addresses = queue.unwrap().broker.unwrap().endpoints.unwrap().addresses;
+            Vec::from_iter(addresses.into_iter().map(|address| address.host))
+        };
+        assert_eq!(hosts("a"), ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(hosts("c"), ["10.0.0.3"], "during an election");
     }
 }

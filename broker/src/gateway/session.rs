@@ -32,6 +32,7 @@ use super::delivery;
 use crate::authorization::{
     AccessControlled, AclResources, Authorized, Principal, joined, published,
 };
+use crate::messaging::forward::RequestForwarder;
 use crate::messaging::leases;
 use crate::messaging::pop_request::ConsumeRequest;
 use crate::processor::client_manage;
@@ -166,6 +167,9 @@ pub(super) struct GrpcSession {
     is_open: AtomicBool,
     /// Bytes of its sends that are not answered yet.
     pub(super) in_flight: AtomicUsize,
+    pub(super) forwarder: Mutex<RequestForwarder>,
+    /// `forwarder` may have a link. Otherwise a master need not lock it.
+    pub(super) has_forwarded: AtomicBool,
     presence: Mutex<GrpcClientPresence>,
     profile: Mutex<GrpcClientProfile>,
     holder: PopLeaseHolder,
@@ -199,6 +203,7 @@ impl ClientSession for GrpcSession {
         if was_open {
             client_manage::connection_closed(&self.broker, self.id);
             self.quota_slots.release();
+            self.forwarder.lock().close();
             self.presence.lock().commands = None;
         }
     }
@@ -221,6 +226,8 @@ impl GrpcSession {
             version: version_number(call.version()).unwrap_or(VERSION),
             is_open: AtomicBool::new(true),
             in_flight: AtomicUsize::new(0),
+            forwarder: Mutex::default(),
+            has_forwarded: AtomicBool::new(false),
             presence: Mutex::default(),
             profile: Mutex::default(),
             holder: holder_of(call.access_key(), call.client_id()),
@@ -344,6 +351,7 @@ impl GrpcSession {
                 .connections
                 .insert_session(self.id, session);
             client_manage::register(&self.broker, &heartbeat, &info)?;
+            self.forwarder.lock().renew(&self.broker, self);
         }
         Ok(())
     }

@@ -1,20 +1,448 @@
 //! Requests that one broker passes on to another.
+//!
+//! Stock clients keep the address of a former master for up to 30 s. So a member that is not master
+//! forwards what only the master serves, and holds it while there is none. Each client gets a
+//! [`MasterLink`] of its own, which keeps the order of its requests and carries the master's
+//! requests back. A request is forwarded once and never repeated.
+//!
+//! A forwarded request names the term in which its receiver was master. The receiver passes it on
+//! only if it knows a later term, so no request goes round in a circle.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
-use broker_core::metadata::topic::LEASE_TOPIC;
-use protocol::{RemotingCommand, response_code};
+use broker_core::node::BrokerLifecyclePhase;
+use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use futures::FutureExt as _;
+use protocol::body::{HeartbeatData, ProducerData};
+use protocol::{RemotingCommand, request_code, response_code};
+use remoting::{Connection, RemotingClient};
+use tokio_util::sync::CancellationToken;
 
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// How long the other broker has for its response.
+/// How long the master of another group has for its response.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// Marks a request that comes from another broker: it goes no further.
+/// Marks a request that comes from another broker group: it goes no further.
 pub(crate) const FORWARDED: &str = "passedOn";
+/// The bit of a header's flag that marks a request from a [`MasterLink`]. Upstream uses bits 0 and
+/// 1, and ignores the others.
+pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
+/// The ext field of such a request with the term in which its receiver was master.
+pub(crate) const MASTER_TERM: &str = "masterTerm";
 
-/// A copy of the request for another broker.
+/// Longest wait of a request for a master. Stock producers give up after 3 s.
+const MAX_HOLD: Duration = Duration::from_secs(2);
+/// Longest wait for the responses of a former master, before requests go to the next one.
+const MAX_HOLD_FOR_ORDER: Duration = Duration::from_secs(1);
+/// A held request is looked at again after a quarter of its wait so far, within these limits.
+const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
+const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
+/// Requests of a client that follow each other within this time share one [`MAX_HOLD`]. Otherwise
+/// each of a long queue would wait in turn.
+const HOLD_GAP: Duration = Duration::from_millis(500);
+/// How long the master has for a response. Its longest wait is 12 s, for a reply to a producer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a pull or a pop, which may ask to wait for 120 s.
+const POLL_TIMEOUT: Duration = Duration::from_secs(130);
+/// Stock clients ask for routes every 30 s. After this time none has the former master's address.
+const ROUTE_REFRESH: Duration = Duration::from_secs(35);
+/// A broker that stops forwards for at most this many times `shutdownDrainMs`: 32 s by default.
+const DRAINS_OF_FORWARDING: u32 = 16;
+/// Interval in which it looks whether clients still use it.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// When a request goes to the master of a group that elects it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForwardPolicy {
+    /// Only the master serves it.
+    Always,
+    /// The same, and a slave with a fixed role forwards it, too.
+    AlsoWithFixedRoles,
+    /// Like `Always`, but it changes nothing that a master has to hand over.
+    Read,
+    /// A slave serves it itself while it cannot reach a master.
+    IfReachable,
+    /// A slave serves it from its own log, unless that may not be a part of the master's.
+    IfUndecided,
+}
+
+/// What happens to a request.
+pub(crate) enum ForwardDecision {
+    /// This broker serves it, or refuses it if it cannot.
+    Local,
+    /// Decide again after this time. Later requests of the client must wait behind it.
+    Hold(Duration),
+    Forward(Arc<MasterLink>),
+    Refuse(RequestError),
+}
+
+/// The client for which requests are forwarded.
+pub(crate) trait ForwardedClient {
+    /// Its id in the tables of clients.
+    fn id(&self) -> u64;
+
+    /// Makes the receiver of the master's requests to the client.
+    fn request_handler(&self) -> Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
+}
+
+/// Decides about the requests of one client.
+#[derive(Default)]
+pub(crate) struct RequestForwarder {
+    link: Option<Arc<MasterLink>>,
+    /// When the first and the last request of the current wait were held.
+    held: Option<(Instant, Instant)>,
+    last_forwarded: Option<Instant>,
+}
+
+impl RequestForwarder {
+    /// Whether [`Self::decide`] is `Local` for every request. It takes no lock.
+    #[inline]
+    pub(crate) fn is_bypassed(&self, broker: &BrokerState) -> bool {
+        is_serving_master(broker) && self.link.is_none()
+    }
+
+    /// `sender_term` is the [`MASTER_TERM`] of a request that was forwarded already.
+    pub(crate) fn decide(
+        &mut self,
+        broker: &BrokerState,
+        client: &impl ForwardedClient,
+        policy: ForwardPolicy,
+        sender_term: Option<u64>,
+    ) -> ForwardDecision {
+        let (role, now) = (broker.node.role.current(), Instant::now());
+        let is_elected = role.term != 0;
+        let applies = match policy {
+            ForwardPolicy::AlsoWithFixedRoles => is_elected || master_address(&role).is_some(),
+            ForwardPolicy::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
+            _ => is_elected,
+        };
+        if !applies || !can_name_clients(broker) {
+            return ForwardDecision::Local;
+        }
+        let master = master_address(&role)
+            .filter(|_| sender_term.is_none_or(|term| term < role.term))
+            .filter(|address| *address != broker.node.address_for_brokers());
+        if let Some(link) = self.link.clone() {
+            let is_current = (link.term, Some(&*link.address)) == (role.term, master);
+            if !is_current
+                && link.unanswered.load(Ordering::Acquire) > 0
+                && let Some(delay) = self.hold_within(MAX_HOLD_FOR_ORDER, now)
+            {
+                return ForwardDecision::Hold(delay);
+            }
+            if !is_current {
+                self.close();
+            }
+        }
+        if role.role == ReplicaRole::Master {
+            // It is about to hand over.
+            let waits = !is_serving_master(broker)
+                && matches!(
+                    policy,
+                    ForwardPolicy::Always | ForwardPolicy::AlsoWithFixedRoles
+                );
+            let delay = waits.then(|| self.hold()).flatten();
+            return delay.map_or(ForwardDecision::Local, ForwardDecision::Hold);
+        }
+        let forwarding = &broker.clients.forwarding;
+        if forwarding.is_closed() {
+            return ForwardDecision::Refuse(unavailable("this broker stops"));
+        }
+        if forwarding.was_frozen(now) {
+            // Its client may have repeated it long ago, and sent newer ones.
+            return ForwardDecision::Refuse(unavailable("this broker was not running for a while"));
+        }
+        let mut is_connecting = false;
+        if let Some(address) = master {
+            let link = self.link.get_or_insert_with(|| {
+                MasterLink::open(broker, client, role.term, address.to_owned())
+            });
+            if link.connection().is_some() {
+                (self.held, self.last_forwarded) = (None, Some(now));
+                return ForwardDecision::Forward(Arc::clone(link));
+            }
+            is_connecting = link.connection.get().is_none();
+            if !is_connecting {
+                self.close();
+            }
+        }
+        let can_serve = policy == ForwardPolicy::IfReachable && role.role == ReplicaRole::Slave;
+        let waits = is_connecting || is_elected && !can_serve;
+        match waits.then(|| self.hold()).flatten() {
+            Some(delay) => ForwardDecision::Hold(delay),
+            None if can_serve => ForwardDecision::Local,
+            None if is_elected => ForwardDecision::Refuse(unavailable(
+                "this broker does not lead its group, and cannot reach a master",
+            )),
+            None => ForwardDecision::Refuse(RequestError::new(
+                response_code::SLAVE_NOT_AVAILABLE,
+                "this broker is a slave, and cannot reach its master",
+            )),
+        }
+    }
+
+    /// The time until the next attempt for a request that cannot be served now; `None` if the
+    /// client has waited long enough.
+    pub(crate) fn hold(&mut self) -> Option<Duration> {
+        self.hold_within(MAX_HOLD, Instant::now())
+    }
+
+    fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
+        let current = self.held.filter(|(_, last)| now < *last + HOLD_GAP);
+        let first = current.map_or(now, |(first, _)| first);
+        self.held = Some((first, now));
+        let waited = now - first;
+        (waited < limit).then(|| (waited / 4).clamp(MIN_HOLD_STEP, MAX_HOLD_STEP))
+    }
+
+    /// After a heartbeat of the client: renews its registration at the master, or closes the link
+    /// if the client does not use it any more.
+    pub(crate) fn renew(&mut self, broker: &BrokerState, client: &impl ForwardedClient) {
+        if self
+            .last_forwarded
+            .take_if(|last| last.elapsed() > ROUTE_REFRESH)
+            .is_some()
+        {
+            self.close();
+        }
+        if let Some(connection) = self.link.as_ref().and_then(|link| link.connection())
+            && let Some(heartbeat) = producer_heartbeat(broker, client.id())
+        {
+            connection.oneway(heartbeat);
+        }
+    }
+
+    /// Gives up the link. It closes when its requests are answered; polls end at once.
+    pub(crate) fn close(&mut self) {
+        if let Some(link) = self.link.take() {
+            link.retired.cancel();
+        }
+    }
+}
+
+impl Drop for RequestForwarder {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// Whether this broker is a master that is not about to stop.
+#[inline]
+pub(crate) fn is_serving_master(broker: &BrokerState) -> bool {
+    broker.node.is_master() && broker.node.phase() == BrokerLifecyclePhase::Running
+}
+
+fn master_address(role: &ReplicaRoleState) -> Option<&str> {
+    let address = role.master.address.as_deref();
+    address.filter(|_| role.role != ReplicaRole::Master)
+}
+
+/// With access control, a master believes only a broker that signs.
+fn can_name_clients(broker: &BrokerState) -> bool {
+    let settings = &broker.node.settings;
+    settings.credentials.is_some()
+        || broker.node.acl.is_none() && !settings.raw.authentication_enabled
+}
+
+/// The refusal of a request that has changed nothing.
+fn unavailable(why: &str) -> RequestError {
+    let remark = format!("service not available now: {why}");
+    RequestError::new(response_code::SERVICE_NOT_AVAILABLE, remark)
+}
+
+/// The heartbeat with which the master can ask this client for transactions and bring it replies.
+/// Consumers need none, because they send their heartbeats to all members.
+fn producer_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> {
+    let (info, groups) = broker.clients.producers.of_connection(client)?;
+    let producer = |group_name| ProducerData { group_name };
+    let heartbeat = HeartbeatData {
+        client_id: info.client_id.to_string(),
+        producer_data_set: groups.into_iter().map(producer).collect(),
+        ..HeartbeatData::default()
+    };
+    let request = RemotingCommand {
+        language: info.language,
+        version: info.version,
+        flag: FLAG_FORWARDED,
+        ..RemotingCommand::request(request_code::HEART_BEAT).json_body(&heartbeat)
+    };
+    let user = info.user.as_deref();
+    Some(crate::authorization::name_client(request, info.peer, user))
+}
+
+/// The connection to the master for one client.
+pub(crate) struct MasterLink {
+    term: u64,
+    address: String,
+    /// It owns the connection.
+    client: RemotingClient,
+    /// Empty while it is opened; `None` if that has failed.
+    connection: OnceLock<Option<Arc<Connection>>>,
+    /// Requests without a response, other than polls.
+    unanswered: AtomicUsize,
+    retired: CancellationToken,
+}
+
+impl MasterLink {
+    fn open(
+        broker: &BrokerState,
+        client: &impl ForwardedClient,
+        term: u64,
+        address: String,
+    ) -> Arc<Self> {
+        let link = Arc::new(Self {
+            term,
+            address,
+            client: broker.node.client(),
+            connection: OnceLock::new(),
+            unanswered: AtomicUsize::new(0),
+            retired: CancellationToken::new(),
+        });
+        let handler = client.request_handler();
+        link.client.set_handler(move |master, request| {
+            handler(master, request);
+            None
+        });
+        let (opening, heartbeat) = (Arc::clone(&link), producer_heartbeat(broker, client.id()));
+        tokio::spawn(async move {
+            let connected = opening.client.connection(&opening.address).await;
+            let connection = connected
+                .inspect_err(|error| tracing::debug!(%error, "cannot forward to the master"))
+                .ok();
+            if let Some((connection, heartbeat)) = connection.as_ref().zip(heartbeat) {
+                connection.oneway(heartbeat);
+            }
+            let _ = opening.connection.set(connection);
+        });
+        link
+    }
+
+    fn connection(&self) -> Option<&Arc<Connection>> {
+        let connection = self.connection.get()?.as_ref();
+        connection.filter(|connection| connection.is_open())
+    }
+
+    /// Whether the master must read what it was sent before it gets more.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.connection().is_some_and(|open| open.is_congested())
+    }
+
+    /// Sends a client's request before it returns, so that calls keep their order. The master
+    /// authorizes it for the same principal. A oneway request gets a response, too.
+    ///
+    /// The future fails if no response arrives; the request may have had its effect then. A pull or
+    /// a pop also fails as soon as the group has another master, or this broker stops.
+    pub(crate) fn send(
+        self: &Arc<Self>,
+        broker: &Arc<BrokerState>,
+        principal: &Principal,
+        request: RemotingCommand,
+    ) -> impl Future<Output = Result<RemotingCommand, RequestError>> + Send + use<> {
+        let is_poll = is_poll(request.code);
+        let mut request = principal.name_in(request);
+        request.flag = FLAG_FORWARDED;
+        let request = request.with_ext(MASTER_TERM, self.term.to_string());
+        let (link, broker) = (Arc::clone(self), Arc::clone(broker));
+        let mut response = Box::pin(async move {
+            let _counted = broker.clients.forwarding.begin(Instant::now());
+            let Some(connection) = link.connection() else {
+                return Err(unavailable("the connection to the master is closed"));
+            };
+            let response = if is_poll {
+                tokio::select! {
+                    biased;
+                    response = connection.invoke(request, POLL_TIMEOUT) => response,
+                    () = link.outdated(&broker) => return Err(unavailable("the master changes")),
+                }
+            } else {
+                let _ordered = UnansweredRequest::count(&link.unanswered);
+                connection.invoke(request, RESPONSE_TIMEOUT).await
+            };
+            response.map_err(|error| {
+                RequestError::system_error(format!(
+                    "it is not known whether the master has served the request: {error}"
+                ))
+            })
+        });
+        let early = response.as_mut().now_or_never();
+        async move {
+            match early {
+                Some(outcome) => outcome,
+                None => response.await,
+            }
+        }
+    }
+
+    async fn outdated(&self, broker: &BrokerState) {
+        let mut roles = broker.node.role.subscribe();
+        let is_other = |role: &Arc<ReplicaRoleState>| master_address(role) != Some(&self.address);
+        tokio::select! {
+            () = self.retired.cancelled() => {}
+            () = broker.clients.forwarding.closed() => {}
+            () = roles.wait_for(is_other).map(drop) => {}
+        }
+    }
+}
+
+/// Counts a request until it is dropped.
+struct UnansweredRequest<'a>(&'a AtomicUsize);
+
+impl<'a> UnansweredRequest<'a> {
+    fn count(total: &'a AtomicUsize) -> Self {
+        total.fetch_add(1, Ordering::AcqRel);
+        Self(total)
+    }
+}
+
+impl Drop for UnansweredRequest<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Whether requests with this code wait for messages.
+pub(crate) fn is_poll(code: i32) -> bool {
+    matches!(
+        code,
+        request_code::PULL_MESSAGE
+            | request_code::LITE_PULL_MESSAGE
+            | request_code::POP_MESSAGE
+            | request_code::NOTIFICATION
+    )
+}
+
+/// For a member that stops: forwards until clients have found the master themselves, and then
+/// answers what is open. A client whose request is lost with its connection may wait for 30 s.
+pub(crate) async fn drain(broker: &BrokerState) {
+    if broker.node.role.current().term == 0 {
+        return;
+    }
+    let (forwarding, quiet) = (
+        &broker.clients.forwarding,
+        broker.node.settings.shutdown_drain,
+    );
+    let until = Instant::now() + (quiet * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH);
+    while Instant::now() < until
+        && broker.node.open_connections() > 0
+        && !forwarding.is_idle(quiet, Instant::now())
+    {
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+    }
+    let mut is_done = forwarding.unanswered() == 0;
+    forwarding.close();
+    let until = Instant::now() + MAX_HOLD;
+    while !is_done && Instant::now() < until {
+        // A consumer pulls again at once. The pause lets it get the refusal.
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        is_done = forwarding.unanswered() == 0;
+    }
+}
+
+/// A copy of the request for another broker group.
 pub(crate) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
     let passed = RemotingCommand {
         ext_fields: request.ext_fields.clone(),
@@ -34,7 +462,8 @@ pub(crate) async fn master_of(broker: &BrokerState, topic: &str, name: &str) -> 
     group.broker_addrs.get(&0).cloned()
 }
 
-/// Sends a client's request to another broker, which authorizes it again for the same principal.
+/// Sends a client's request to another broker group, which authorizes it again for the same
+/// principal.
 ///
 /// # Errors
 ///
@@ -52,19 +481,19 @@ pub(crate) async fn forward(
         .await
 }
 
-/// The same for the master of this group. After an election, clients still send here what concerns
-/// messages that they got here.
-pub(crate) async fn forward_to_master(
-    broker: &BrokerState,
-    principal: &Principal,
-    request: &RemotingCommand,
-) -> Result<RemotingCommand, RequestError> {
-    let unavailable = |why: String| RequestError::new(response_code::SLAVE_NOT_AVAILABLE, why);
-    let topic = request.ext("topic").unwrap_or(LEASE_TOPIC);
-    let master = master_of(broker, topic, broker.node.name()).await;
-    let master = master
-        .filter(|address| address != broker.node.address())
-        .ok_or_else(|| unavailable("the group has no master at the moment".to_owned()))?;
-    let response = forward(broker, &master, principal, request).await;
-    response.map_err(|error| unavailable(error.to_string()))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_that_follow_each_other_share_one_wait() {
+        let (mut forwarder, start) = (RequestForwarder::default(), Instant::now());
+        let mut hold = |ms| forwarder.hold_within(MAX_HOLD, start + Duration::from_millis(ms));
+        assert_eq!(hold(0), Some(MIN_HOLD_STEP));
+        for ms in (400..2_000).step_by(400) {
+            assert_eq!(hold(ms), Some(MAX_HOLD_STEP));
+        }
+        assert_eq!([hold(2_000), hold(2_400)], [None, None]);
+        assert_eq!(hold(3_000), Some(MIN_HOLD_STEP));
+    }
 }

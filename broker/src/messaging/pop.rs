@@ -138,6 +138,9 @@ pub(crate) async fn pop(
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
     let (mut granted, mut quota_slots) = (None, None);
     loop {
+        if !broker.node.is_master() {
+            return Err(EmptyPopReason::Nothing);
+        }
         let known = tokio::time::timeout_at(search_until.into(), broker.leases.wait_loaded()).await;
         if known.is_err() || !is_there() {
             return Err(EmptyPopReason::Nothing);

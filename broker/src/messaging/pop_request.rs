@@ -174,7 +174,7 @@ pub(crate) fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
         return Ok(());
     }
     let (code, remark) = broker.not_master();
-    Err(RequestError::new(code, remark))
+    Err(RequestError::not_master(code, remark))
 }
 
 pub(crate) fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {

@@ -27,6 +27,7 @@ use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
 use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
+use super::forward::is_serving_master;
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
     LIGHT_QUEUE_PROPERTIES, MessagePropertyScanCache, ScannedMessageProperties, close_properties,
@@ -181,7 +182,11 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<(ResolvedTopic<'a>, i32), RequestError> {
         let header = sent.header;
         if let Err((code, remark)) = self.broker.accepts_sends() {
-            return Err(RequestError::new(code, remark));
+            // A master that lacks slaves refuses at once, so that clients use other groups.
+            return Err(RequestError {
+                is_not_master: !is_serving_master(self.broker),
+                ..RequestError::new(code, remark)
+            });
         }
         let of_connection = i64::try_from(sent.in_flight).unwrap_or(i64::MAX);
         if self.broker.acks.bytes_in_flight() > self.config.max_in_flight_bytes
@@ -726,7 +731,7 @@ impl<'a> MessageAppender<'a> {
                 response_code::SERVICE_NOT_AVAILABLE,
                 format!("service not available now: {reason}"),
             ),
-            PutError::NotLeader => RequestError::new(
+            PutError::NotLeader => RequestError::not_master(
                 response_code::SERVICE_NOT_AVAILABLE,
                 format!("service not available now: {error}"),
             ),

@@ -40,6 +40,16 @@ impl AccessControlled for RecallRequest {
     }
 }
 
+impl From<&RecallRequest> for RecallMessageRequestHeader {
+    fn from(request: &RecallRequest) -> Self {
+        Self {
+            producer_group: Some(request.producer_group.clone()),
+            topic: request.topic.clone(),
+            recall_handle: request.handle.clone(),
+        }
+    }
+}
+
 /// Returns the id of the recalled message. gRPC clients send the request to any broker, which
 /// forwards it to the one that has the message.
 pub(crate) async fn recall(
@@ -49,11 +59,7 @@ pub(crate) async fn recall(
     let Some(address) = owner(broker, &request).await else {
         return run_blocking(broker, move |broker| recall_here(broker, &request)).await;
     };
-    let header = RecallMessageRequestHeader {
-        producer_group: Some(request.producer_group.clone()),
-        topic: request.topic.clone(),
-        recall_handle: request.handle.clone(),
-    };
+    let header = RecallMessageRequestHeader::from(&*request);
     let command = RemotingCommand::request(request_code::RECALL_MESSAGE).with_header(&header);
     let response = forward(broker, &address, request.principal(), &command).await;
     let response = response.map_err(|error| {

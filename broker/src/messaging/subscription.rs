@@ -15,6 +15,7 @@ use protocol::{request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
+use super::forward::FLAG_FORWARDED;
 use crate::authorization::{AccessControlled, AclResources, Principal, consumed};
 use crate::request_error::{RequestError, forbidden};
 
@@ -116,6 +117,7 @@ pub(crate) fn check(
             format!("subscription group [{group}] does not exist"),
         ));
     };
+    broker.clients.forced_rebalances.note_pull(group);
     if !group_config.consume_enable {
         return Err(RequestError::forbidden(
             forbidden::GROUP,
@@ -146,7 +148,8 @@ pub(crate) fn check(
             ),
         ));
     }
-    let filter = subscription(broker, connection, header, config)?;
+    let is_forwarded = request.header.flag & FLAG_FORWARDED != 0;
+    let filter = subscription(broker, connection, header, config, is_forwarded)?;
     let queue = match topic.queue(&broker.store, header.queue_id) {
         Some(Ok(queue)) => Arc::clone(queue),
         Some(Err(error)) => {
@@ -236,6 +239,7 @@ fn subscription(
     connection: &Connection,
     header: &PullHeader<'_>,
     config: &BrokerConfig,
+    is_forwarded: bool,
 ) -> Result<SubscriptionFilter, RequestError> {
     let group = &*header.consumer_group;
     if header.sys_flag & flag::SUBSCRIPTION != 0 {
@@ -249,6 +253,15 @@ fn subscription(
         return of_request(broker, config, kind, header.subscription.as_deref());
     }
     let Some(members) = broker.clients.consumers.group(group) else {
+        // A new master may have started after the consumer's last heartbeat, and the next one comes
+        // in up to 30 s. Clients check tags themselves, because hashes can collide.
+        let groups = &broker.metadata.groups;
+        if is_forwarded
+            && header.expression_type.as_deref() == Some(TAG)
+            && !groups.is_forbidden(group, &header.topic, READ_FORBIDDEN_BIT)
+        {
+            return Ok(SubscriptionFilter::All);
+        }
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
             "the consumer's group info not exist",

@@ -31,7 +31,7 @@ pub(crate) fn heartbeat(
     let info = ClientChannelInfo {
         connection: connection.id(),
         user: principal.user().map(Arc::from),
-        peer: connection.peer(),
+        peer: principal.address(),
         client_id: heartbeat.client_id.as_str().into(),
         language: request.language,
         version: request.version,
@@ -217,7 +217,10 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     {
         broker.clients.connections.close(id);
     }
-    broker.clients.locks.remove_expired(now);
+    // Other members of a group that elects its master do not see renewals.
+    if broker.node.is_master() || broker.node.role.current().term == 0 {
+        broker.clients.locks.remove_expired(now);
+    }
 }
 
 fn notifies(broker: &BrokerState, group: &str) -> bool {
@@ -230,7 +233,7 @@ fn notifies(broker: &BrokerState, group: &str) -> bool {
 
 /// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member, including the new one. Members of a
 /// broadcasting group are not notified, because they do not share queues (as in 5.x).
-fn notify_members(broker: &BrokerState, group: &str) {
+pub(crate) fn notify_members(broker: &BrokerState, group: &str) {
     if !broker.node.config().notify_consumer_ids_changed_enable {
         return;
     }

@@ -2,11 +2,13 @@
 //! (41, 42).
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use broker_core::BrokerState;
 use broker_core::metadata::offset::OffsetCommitOutcome;
 use broker_core::metadata::subscription::validate_group;
 use broker_core::node::role::ReplicaRole;
+use broker_core::state::DurabilityError;
 use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
 };
@@ -15,7 +17,11 @@ use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::ha::metadata_sync;
-use crate::messaging::leases;
+use crate::messaging::worker::run_blocking;
+use crate::messaging::{leases, pop_request};
+
+/// The only member of a group during a forced rebalance. Clients ignore an empty list.
+const NO_MEMBER: &str = "forced-rebalance";
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
 pub(crate) fn get_consumer_list_by_group(
@@ -23,6 +29,12 @@ pub(crate) fn get_consumer_list_by_group(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
+    let forced = &broker.clients.forced_rebalances;
+    if forced.hides_members(group, Instant::now()) {
+        return ok_json(&GetConsumerListByGroupResponseBody {
+            consumer_id_list: vec![NO_MEMBER.to_owned()],
+        });
+    }
     let ids = broker
         .clients
         .consumers
@@ -43,9 +55,8 @@ pub(crate) fn get_consumer_list_by_group(
 /// were committed to them meanwhile. Otherwise a consumer that still has this broker's address
 /// would continue at an old offset. It retries instead.
 pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
-    let undecided =
-        broker.node.role.role() == ReplicaRole::Undecided && !broker.metadata.agreement.is_shared();
-    if undecided && !broker.node.accepts_slaves() {
+    let undecided = broker.node.role.role() == ReplicaRole::Undecided;
+    if undecided && (broker.node.role.current().term != 0 || !broker.node.accepts_slaves()) {
         let (code, remark) = broker.not_master();
         return Err(RequestError::new(code, remark));
     }
@@ -238,18 +249,32 @@ pub(crate) fn get_earliest_msg_storetime(
         .with_ext("timestamp", timestamp.to_string()))
 }
 
-/// LOCK_BATCH_MQ (41).
-pub(crate) fn lock_batch_mq(
-    broker: &Arc<BrokerState>,
-    request: &RemotingCommand,
+/// LOCK_BATCH_MQ (41). Consumers trust a lock for 30 s. So in a group that elects its master, a new
+/// lock is granted only when the next master would know it.
+pub(crate) async fn lock_batch_mq(
+    broker: Arc<BrokerState>,
+    request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let lock: LockBatchRequestBody = body(request)?;
+    let lock: LockBatchRequestBody = body(&request)?;
+    let era = broker.acks.epoch();
+    if broker.node.role.current().term != 0 {
+        pop_request::on_master(&broker)?;
+    }
     let locked = broker.clients.locks.try_lock_batch(
         &lock.consumer_group,
         &lock.mq_set,
         &lock.client_id,
         broker.node.clock.monotonic(),
     );
+    if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
+        run_blocking(&broker, move |broker| {
+            broker.state_log.flush().map_err(DurabilityError::from)?;
+            broker.wait_durable(broker.store.appended(), era)?;
+            broker.clients.locks.confirm_grants(grants);
+            Ok(())
+        })
+        .await?;
+    }
     ok_json(&LockBatchResponseBody {
         lock_ok_mq_set: locked,
     })
@@ -261,6 +286,9 @@ pub(crate) fn unlock_batch_mq(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let unlock: LockBatchRequestBody = body(request)?;
+    if broker.node.role.current().term != 0 {
+        pop_request::on_master(broker)?;
+    }
     broker
         .clients
         .locks

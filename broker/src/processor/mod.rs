@@ -12,6 +12,7 @@ mod consumer_manage;
 mod consumption;
 mod deferred;
 mod dledger;
+mod forward;
 mod groups;
 mod handler;
 mod maintenance;
@@ -49,8 +50,9 @@ use remoting::server::{RemotingRequestView, RemotingService};
 use self::handler::{RequestError, RequestHandlerResult};
 pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestCodeHandler, RequestDispatchEntry};
-use crate::authorization::{Authorizer, Principal};
+use crate::authorization::{Authorizer, PRINCIPAL_ADDRESS, Principal};
 use crate::context::BrokerServices;
+use crate::messaging::forward::{FLAG_FORWARDED, RequestForwarder};
 use crate::messaging::put::PutMessageBuffers;
 use crate::messaging::{quotas, subscription};
 use crate::request_error::busy;
@@ -100,6 +102,7 @@ pub struct ConnectionState {
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
     quota_slots: ConnectionQuotaSlots,
+    forwarder: RequestForwarder,
 }
 
 /// One listening port of the broker.
@@ -123,7 +126,11 @@ impl RequestDispatcher {
         request: &RemotingRequestView<'_>,
     ) -> Result<Principal, RequestError> {
         let Some(guard) = &self.authorizer else {
-            return Ok(Principal::unrestricted(connection.peer()));
+            let address = match request.header.flag & FLAG_FORWARDED {
+                0 => connection.peer(),
+                _ => forwarded_address(request).unwrap_or(connection.peer()),
+            };
+            return Ok(Principal::unrestricted(address));
         };
         let principal = access::authenticate(guard, connection, &mut local.principal, request)?;
         connection.set_identified();
@@ -147,6 +154,11 @@ impl RequestDispatcher {
     }
 }
 
+#[cold]
+fn forwarded_address(request: &RemotingRequestView<'_>) -> Option<std::net::SocketAddr> {
+    request.header.ext_get(PRINCIPAL_ADDRESS)?.parse().ok()
+}
+
 impl RemotingService for RequestDispatcher {
     type ConnectionState = ConnectionState;
 
@@ -166,6 +178,12 @@ impl RemotingService for RequestDispatcher {
             // Only producers read the additional fields.
             Err(refused) => return refused.write_send(&self.context.state, &request, out),
         };
+        let (broker, forwarder) = (&self.context.state, &mut local.forwarder);
+        if !forwarder.is_bypassed(broker)
+            && forward::intercept(broker, connection, principal, forwarder, &request, out)
+        {
+            return;
+        }
         match request.header.code {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
                 send_message::send(
@@ -178,7 +196,6 @@ impl RemotingService for RequestDispatcher {
                 )
             }
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.vip_channel => {
-                let broker = &self.context.state;
                 let config = local.config.get_or_insert_with(|| broker.node.config());
                 let from = (connection, &local.quota_slots);
                 let served = subscription::check(broker, connection, principal, config, &request)
@@ -222,7 +239,10 @@ impl RemotingService for RequestDispatcher {
             }
             _ => match self.decode(principal, &request) {
                 Ok(command) => {
-                    dispatch(&self.context, connection, principal, &request, command, out)
+                    dispatch(&self.context, connection, principal, &request, command, out);
+                    if request.header.code == code::HEART_BEAT {
+                        local.forwarder.renew(broker, connection);
+                    }
                 }
                 Err(refused) => refused.write_send(&self.context.state, &request, out),
             },

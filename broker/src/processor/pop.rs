@@ -37,7 +37,6 @@ use super::ConnectionState;
 use super::deferred::{self, DeferredReply};
 use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::{Authorized, Principal};
-use crate::messaging::forward::{FORWARDED, forward_to_master};
 use crate::messaging::leases::{self, PoppedMessageId};
 use crate::messaging::pop::{
     self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
@@ -341,17 +340,7 @@ pub(super) fn change_leases(
 ) {
     let code = request.header.code;
     let work = match read_work(broker, principal, request) {
-        Ok(Some(work)) => work,
-        Ok(None) => {
-            let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-            let (principal, request) = (principal.clone(), request.to_command());
-            tokio::spawn(async move {
-                let response = forward_to_master(&broker, &principal, &request).await;
-                let response = response.unwrap_or_else(|refused| lease_refusal(code, refused));
-                connection.send(&response.reply_to(&request));
-            });
-            return;
-        }
+        Ok(work) => work,
         Err(refused) => {
             return super::respond_inline(&lease_refusal(code, refused).reply_to(request), out);
         }
@@ -415,19 +404,26 @@ pub(super) fn finish(
     }
 }
 
-/// Decodes, authorizes and checks a request. Returns `None` if it must go to the master.
+/// Decodes and authorizes a request that changes leases, before it is forwarded. Apache's masters
+/// would serve it with the permissions of this broker.
+pub(super) fn authorize_lease_change(
+    broker: &BrokerState,
+    principal: &Principal,
+    request: &RemotingRequestView<'_>,
+) -> Result<(), RequestError> {
+    match read_work(broker, principal, request) {
+        Err(refused) if !refused.is_not_master => Err(refused),
+        _ => Ok(()),
+    }
+}
+
+/// Decodes, authorizes and checks a request.
 fn read_work(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingRequestView<'_>,
-) -> Result<Option<PopLeaseOperation>, RequestError> {
+) -> Result<PopLeaseOperation, RequestError> {
     let code = request.header.code;
-    let is_served_here = || {
-        if !broker.node.is_master() && request.header.ext_get(FORWARDED).is_none() {
-            return Ok(false);
-        }
-        on_master(broker).map(|()| true)
-    };
     let (group, stored, queue_id, offset, text, invisible_ms) = match code {
         request_code::ACK_MESSAGE => {
             let h: AckMessageRequestHeader = request.header.header()?;
@@ -454,7 +450,7 @@ fn read_work(
         }
         _ => {
             let work = PopLeaseOperation::Acknowledge(batch(principal, request.body)?);
-            return Ok(is_served_here()?.then_some(work));
+            return on_master(broker).map(|()| work);
         }
     };
     let handle = text.parse::<ReceiptHandle>();
@@ -466,9 +462,7 @@ fn read_work(
         .unwrap_or(&stored)
         .to_owned();
     let owner = principal.authorize(ConsumeRequest::new(code, group, original))?;
-    if !is_served_here()? {
-        return Ok(None);
-    }
+    on_master(broker)?;
     check_place(
         broker,
         &stored,
@@ -493,10 +487,10 @@ fn read_work(
         batch: if is_ours { handle.batch } else { none },
         offset,
     };
-    Ok(Some(match invisible_ms {
+    Ok(match invisible_ms {
         Some(time) => PopLeaseOperation::Extend(owner, message, time, handle.revive_queue_id),
         None => PopLeaseOperation::Acknowledge(vec![(owner, vec![message])]),
-    }))
+    })
 }
 
 /// `behind`: how far the offset must lie before the end of its queue.

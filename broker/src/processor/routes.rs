@@ -24,6 +24,7 @@ use super::{
 use crate::authorization::Principal;
 use crate::context::BrokerServices;
 use crate::ha::{metadata_sync, peer};
+use crate::messaging::forward::ForwardPolicy;
 
 /// A response that is computed asynchronously.
 pub(super) type RequestHandlerFuture = Pin<Box<dyn Future<Output = RequestHandlerResult> + Send>>;
@@ -59,6 +60,8 @@ pub(super) struct RequestDispatchEntry {
     pub(super) serve: RequestCodeHandler,
     /// Whether only a master serves the request.
     pub(super) on_master: bool,
+    /// When another member forwards it to the master, in a group that elects its master.
+    pub(super) forward: Option<ForwardPolicy>,
     /// Whether a successful response promises that a topic or group exists or is deleted. Such a
     /// response waits until the change is on disk, or committed by a dledger group, and until the
     /// name servers know it. Upstream does the same: a consumer asks for the route of its retry
@@ -74,6 +77,7 @@ impl RequestDispatchEntry {
             code,
             serve,
             on_master: false,
+            forward: None,
             wait_for_metadata: false,
             needs: RequiredPermission::SUPER_USER,
         }
@@ -129,6 +133,13 @@ impl RequestDispatchEntry {
     const fn on_master(self) -> Self {
         Self {
             on_master: true,
+            ..self.forward(ForwardPolicy::Always)
+        }
+    }
+
+    const fn forward(self, policy: ForwardPolicy) -> Self {
+        Self {
+            forward: Some(policy),
             ..self
         }
     }
@@ -189,7 +200,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::authorizing(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
-    ),
+    )
+    .forward(ForwardPolicy::Always),
     RequestDispatchEntry::authorizing(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
@@ -210,34 +222,45 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::GET_CONSUMER_LIST_BY_GROUP,
         consumer_manage::get_consumer_list_by_group,
     )
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::group(A::SUB.or(A::GET))),
     RequestDispatchEntry::blocking(
         code::QUERY_CONSUMER_OFFSET,
         consumer_manage::query_consumer_offset,
     )
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB.or(A::GET))),
     RequestDispatchEntry::inline(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
     RequestDispatchEntry::blocking(
         code::SEARCH_OFFSET_BY_TIMESTAMP,
         consumer_manage::search_offset_by_timestamp,
     )
+    .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::inline(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
+        .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
+        .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(
         code::GET_EARLIEST_MSG_STORETIME,
         consumer_manage::get_earliest_msg_storetime,
     )
+    .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET)),
-    RequestDispatchEntry::inline(code::LOCK_BATCH_MQ, consumer_manage::lock_batch_mq)
-        .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
+    RequestDispatchEntry::relay(code::LOCK_BATCH_MQ, |b, _, r| {
+        Box::pin(consumer_manage::lock_batch_mq(b, r))
+    })
+    .forward(ForwardPolicy::Always)
+    .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
     RequestDispatchEntry::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
+        .forward(ForwardPolicy::Always)
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
     RequestDispatchEntry::inline(
         code::UPDATE_AND_CREATE_TOPIC,
@@ -376,10 +399,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
     RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
@@ -480,6 +505,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, from, r| {
         Box::pin(recall::recall_message(b, from, r))
     })
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(
         code::NOTIFY_MIN_BROKER_ID_CHANGE,
@@ -537,6 +563,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
+    .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_assignment)),
     RequestDispatchEntry::blocking(
         code::SET_MESSAGE_REQUEST_MODE,
@@ -544,10 +571,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .on_master()
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::authorizing(code::PEEK_MESSAGE, pop::peek_message),
+    RequestDispatchEntry::authorizing(code::PEEK_MESSAGE, pop::peek_message)
+        .forward(ForwardPolicy::Read),
     RequestDispatchEntry::relay(code::NOTIFICATION, |b, from, r| {
         Box::pin(pop::notification(b, from, r))
     })
+    .forward(ForwardPolicy::Read)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),

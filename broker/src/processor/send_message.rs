@@ -84,6 +84,12 @@ pub(super) fn send(
         // Settings and topics are not kept, because they may change during the wait.
         Err(SendRejection::Deferred(delay)) => return connection.defer_request(delay),
         Err(SendRejection::Refused(refused)) => {
+            if refused.is_not_master
+                && broker.node.role.current().term != 0
+                && let Some(delay) = local.forwarder.hold()
+            {
+                return connection.defer_request(delay);
+            }
             broker.node.stats.put_failed();
             refused.write_send(broker, request, out);
         }

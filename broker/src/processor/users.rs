@@ -16,6 +16,7 @@ use remoting::signature::{ACCESS_KEY, SignedRequest};
 use remoting::{ClientConfig, RemotingClient};
 
 use super::handler::{ExtFieldAccess as _, RequestError, RequestHandlerResult, body, ok, ok_json};
+use crate::authorization::{PRINCIPAL_ADDRESS, PRINCIPAL_USER};
 use crate::ha::{metadata_sync, peer};
 
 /// Size of one part of the response to slaves, in bytes. The last user may exceed it.
@@ -75,7 +76,8 @@ pub(super) async fn change(
     }
 }
 
-/// Whether a super user has signed the request.
+/// Whether a super user has signed the request. If a broker has forwarded it, its client must be
+/// one, too.
 fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
     let bytes = request.to_frame();
     let Ok((kind, header, body)) = frame::split_frame(&bytes[4..]) else {
@@ -90,7 +92,13 @@ fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
         .metadata
         .users
         .authenticate(user.as_deref(), |secret| signed.is_signed_by(secret));
-    user.is_ok_and(|user| user.is_super())
+    let client = request.ext(PRINCIPAL_ADDRESS).map(|_| {
+        let users = &broker.metadata.users;
+        users.authenticate(request.ext(PRINCIPAL_USER), |_| true)
+    });
+    std::iter::once(user)
+        .chain(client)
+        .all(|user| user.is_ok_and(|user| user.is_super()))
 }
 
 /// Refuses a change of super users by others. `rows` are the row before and after the change.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use admin::AdminClient;
 use harness::eventually;
+use protocol::message::MessageId;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 use tokio::task::JoinHandle;
@@ -42,7 +43,8 @@ enum SendOutcome {
 struct RecordedSend {
     body: String,
     to: usize,
-    /// The member's session when the send began, if the response came in the same session.
+    /// The member's session when the send began, if it has stored the message itself in that
+    /// session.
     life: Option<u64>,
     began: Instant,
     ended: Instant,
@@ -179,10 +181,14 @@ async fn send_on(
             Ok(response) => place(response).map_or(SendOutcome::Unknown, SendOutcome::Acknowledged),
             Err(_) => SendOutcome::Unknown,
         };
+        // A member that has forwarded a message shows it a moment later.
+        let stored_by = |r: &protocol::RemotingCommand| MessageId::parse(r.ext("msgId")?);
+        let id = response.as_ref().ok().and_then(stored_by);
+        let is_forwarded = id.is_some_and(|id| id.host.to_string() != members[to]);
         recorded.sends.lock().unwrap().push(RecordedSend {
             body,
             to,
-            life: (recorded.life(to) == life).then_some(life),
+            life: (recorded.life(to) == life && !is_forwarded).then_some(life),
             began,
             ended,
             fate,

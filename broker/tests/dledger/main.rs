@@ -13,6 +13,7 @@ mod disks;
 mod files;
 #[path = "../common/filling_disk.rs"]
 mod filling_disk;
+mod forwarding;
 mod full_disk;
 mod group;
 #[cfg(target_os = "linux")]
@@ -24,6 +25,8 @@ mod member;
 mod members;
 mod metadata;
 mod old_namesrv;
+#[path = "../common/ordered_producer.rs"]
+mod ordered_producer;
 #[cfg(target_os = "linux")]
 mod partitions; // needs all addresses of 127.0.0.0/8
 mod pops;

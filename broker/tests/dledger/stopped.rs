@@ -2,6 +2,7 @@
 
 use harness::{TIMEOUT, eventually};
 use protocol::body::DLedgerState;
+use protocol::message::MessageId;
 use remoting::client::RemotingClient;
 use rustix::process::Signal;
 
@@ -54,10 +55,18 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     led_by_one_of(&cluster, &others).await;
     load.acknowledged(100).await;
     cluster.nodes[old].signal(Signal::CONT);
+    // It may forward those that it reads when it knows the new leader.
+    let mut forwarded = Vec::new();
     for response in late {
-        let acknowledged = response.await.unwrap().ok().as_ref().and_then(place);
-        assert_eq!(acknowledged, None);
+        let response = response.await.unwrap().ok();
+        let Some(response) = response.filter(|response| response.is_success()) else {
+            continue;
+        };
+        let id = MessageId::parse(response.ext("msgId").unwrap()).unwrap();
+        assert_ne!(id.host.to_string(), address);
+        forwarded.extend(place(&response));
     }
+    forwarded.sort_unstable();
     eventually("the one that was stopped follows", async || {
         let status = cluster.status(old).await;
         status.is_some_and(|s| s.state == DLedgerState::Follower)
@@ -73,7 +82,8 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     cluster.check(0..3, &acknowledged).await;
     for node in &cluster.nodes {
         let found = read_all(&node.address).await;
-        assert!(!found.values().any(|body| body == "late"));
+        let late = found.into_iter().filter(|(_, body)| body == "late");
+        assert_eq!(Vec::from_iter(late.map(|(at, _)| at)), forwarded);
     }
     cluster.end().await;
 }
@@ -89,6 +99,8 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
         .leader(|s| s.self_id == "n0" && s.members.iter().all(|m| m.recently_active && m.sure))
         .await;
     load.acknowledged(100).await;
+    // It would stay for as long as it has sends to forward.
+    let mut acknowledged = load.stop().await;
     let connected = RemotingClient::default();
     let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), CALL_LIMIT);
     assert!(place(&response.await.unwrap()).is_some());
@@ -102,10 +114,12 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
         cluster.nodes[0].has_ended()
     })
     .await;
+    let load = cluster.load();
     load.acknowledged(100).await;
     cluster.nodes[0].start();
     cluster.leader(|s| s.self_id == "n0").await;
-    let acknowledged = load.stop().await;
+    // The new senders use the bodies of the first ones again.
+    acknowledged.extend(load.stop().await);
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;
     cluster.end().await;

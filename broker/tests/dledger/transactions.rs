@@ -14,7 +14,7 @@ use crate::group::DLedgerCluster;
 
 const COMMIT: &str = "8";
 
-fn half_message(body: &str) -> RemotingCommand {
+pub(crate) fn half_message(body: &str) -> RemotingCommand {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let properties = format!("UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}");
     message(body)
@@ -24,7 +24,7 @@ fn half_message(body: &str) -> RemotingCommand {
         .with_ext("properties", properties)
 }
 
-fn commit(queue_offset: &str, position: &str) -> RemotingCommand {
+pub(crate) fn commit(queue_offset: &str, position: &str) -> RemotingCommand {
     RemotingCommand::request(request_code::END_TRANSACTION)
         .with_ext("producerGroup", "P")
         .with_ext("tranStateTableOffset", queue_offset)

@@ -10,8 +10,11 @@ mod faults;
 mod features;
 #[path = "../common/filling_disk.rs"]
 mod filling_disk;
+mod forwarding;
 mod group;
 #[path = "../common/member.rs"]
 #[allow(dead_code, reason = "other tests use the rest")]
 mod member;
+#[path = "../common/ordered_producer.rs"]
+mod ordered_producer;
 mod state;

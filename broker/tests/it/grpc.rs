@@ -29,6 +29,7 @@ use tonic_prost::ProstCodec;
 
 use crate::accounts;
 
+mod forwarding;
 mod shared_service;
 
 #[derive(Clone)]

@@ -5,6 +5,8 @@
 //! ids. So they can be tested without a network and with any clock.
 
 mod consumer;
+mod forced_rebalance;
+mod forwarding;
 mod ledger;
 mod producer;
 pub mod rebalance_lock;
@@ -16,6 +18,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
+pub use forced_rebalance::ForcedRebalanceTable;
+pub use forwarding::{ForwardedRequestGuard, ForwardingState};
 pub use ledger::{ClientRegistration, RegistrationLedger};
 use parking_lot::RwLock;
 pub use producer::ProducerManager;

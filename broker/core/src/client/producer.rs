@@ -128,6 +128,17 @@ impl ProducerManager {
             .collect()
     }
 
+    /// The client on a connection, and its groups.
+    pub fn of_connection(&self, connection: u64) -> Option<(ClientChannelInfo, Vec<String>)> {
+        let tables = self.tables.read();
+        let all = tables.groups.iter();
+        let (groups, infos): (Vec<String>, Vec<&ClientChannelInfo>) = all
+            .filter_map(|(group, members)| members.get(&connection).map(|i| (group.clone(), i)))
+            .unzip();
+        let newest = infos.into_iter().max_by_key(|info| info.last_update)?;
+        Some((newest.clone(), groups))
+    }
+
     /// The connection of the producer with this client id, for request-reply.
     pub fn connection_of_client(&self, client_id: &str) -> Option<u64> {
         self.tables
@@ -153,8 +164,17 @@ impl ProducerTables {
             .values()
             .any(|members| members.contains_key(&connection))
         {
-            self.connection_of_client
-                .retain(|_, (used, _)| *used != connection);
+            // A client has a second connection while another member forwards its requests.
+            let groups = &self.groups;
+            self.connection_of_client.retain(|id, (used, user)| {
+                if *used != connection {
+                    return true;
+                }
+                let all = groups.values().flat_map(HashMap::values);
+                let same = all.filter(|other| other.client_id == *id && other.user == *user);
+                let newest = same.max_by_key(|other| other.last_update);
+                newest.map(|other| *used = other.connection).is_some()
+            });
         }
     }
 }

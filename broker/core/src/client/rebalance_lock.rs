@@ -1,13 +1,18 @@
 //! Locks of queues for ordered consumers (LOCK_BATCH_MQ 41, UNLOCK_BATCH_MQ 42). A lock expires 60
 //! s after its last renewal. It belongs to a client id and is kept when the client's connection
 //! closes, as in upstream's `RebalanceLockManager`.
+//!
+//! In a group that elects its master, the holders are a part of the [state log](crate::state_log).
+//! Renewals are not: a new master renews all locks.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use memory::{MemoryPool, MemoryReservation};
 use parking_lot::Mutex;
 use protocol::body::MessageQueue;
+use serde::{Deserialize, Serialize};
 
 /// As upstream's `rocketmq.broker.rebalance.lockMaxLiveTime`. Clients renew their locks every 20 s.
 pub const LOCK_MAX_LIVE: Duration = Duration::from_secs(60);
@@ -25,6 +30,22 @@ const LOCK_BYTES: usize = 192;
 pub struct RebalanceLockManager {
     memory: MemoryPool,
     groups: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
+    /// Locks whose holder has changed since [`Self::take_unlogged`]. `None` unless this broker
+    /// writes them to the log. It is locked after `groups`.
+    unlogged: Mutex<Option<BTreeSet<(String, MessageQueue)>>>,
+    /// Number of new locks for the log, and how many of them are known to be safe there.
+    grants: AtomicU64,
+    confirmed_grants: AtomicU64,
+}
+
+/// The holder of a queue's lock, as the state log has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QueueLockRow {
+    pub group: String,
+    pub queue: MessageQueue,
+    /// `None` if the lock has ended.
+    pub client_id: Option<String>,
 }
 
 impl Default for RebalanceLockManager {
@@ -32,6 +53,9 @@ impl Default for RebalanceLockManager {
         Self {
             memory: MemoryPool::new(MAX_BYTES),
             groups: Mutex::default(),
+            unlogged: Mutex::default(),
+            grants: AtomicU64::new(0),
+            confirmed_grants: AtomicU64::new(0),
         }
     }
 }
@@ -68,27 +92,19 @@ impl RebalanceLockManager {
         let mut locked = BTreeSet::new();
         for queue in queues {
             let has_room = locks.len() < MAX_LOCKS_PER_GROUP;
-            let new_lock = || {
-                let names =
-                    group.len() + client_id.len() + queue.topic.len() + queue.broker_name.len();
-                let memory =
-                    (names <= MAX_NAME_BYTES).then(|| self.memory.try_reserve(LOCK_BYTES + names));
-                Some(QueueLockEntry {
-                    _memory: memory.flatten()?,
-                    client_id: client_id.to_owned(),
-                    renewed_at: now,
-                })
-            };
+            let new_lock = || self.new_lock(group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => lock.renewed_at = now,
                 Some(lock) if lock.is_expired(now) => {
                     let Some(new) = new_lock() else { continue };
                     tracing::info!(group, queue = ?queue, from = lock.client_id, to = client_id, "an expired queue lock goes to another client");
                     *lock = new;
+                    self.note_grant(group, queue);
                 }
                 None if has_room => {
                     let Some(new) = new_lock() else { continue };
                     locks.insert(queue.clone(), new);
+                    self.note_grant(group, queue);
                 }
                 Some(_) | None => continue,
             }
@@ -98,6 +114,37 @@ impl RebalanceLockManager {
             groups.remove(group);
         }
         locked
+    }
+
+    fn new_lock(
+        &self,
+        group: &str,
+        queue: &MessageQueue,
+        client_id: &str,
+        now: Duration,
+    ) -> Option<QueueLockEntry> {
+        let names = group.len() + client_id.len() + queue.topic.len() + queue.broker_name.len();
+        let memory = (names <= MAX_NAME_BYTES).then(|| self.memory.try_reserve(LOCK_BYTES + names));
+        Some(QueueLockEntry {
+            _memory: memory.flatten()?,
+            client_id: client_id.to_owned(),
+            renewed_at: now,
+        })
+    }
+
+    /// Returns whether the log has to get the change.
+    fn note_change(&self, group: &str, queue: &MessageQueue) -> bool {
+        let mut unlogged = self.unlogged.lock();
+        let added = unlogged
+            .as_mut()
+            .map(|all| all.insert((group.to_owned(), queue.clone())));
+        added.is_some()
+    }
+
+    fn note_grant(&self, group: &str, queue: &MessageQueue) {
+        if self.note_change(group, queue) {
+            self.grants.fetch_add(1, Ordering::AcqRel);
+        }
     }
 
     /// Releases the client's locks on these queues.
@@ -117,6 +164,7 @@ impl RebalanceLockManager {
                 .is_some_and(|lock| lock.client_id == client_id)
             {
                 locks.remove(queue);
+                self.note_change(group, queue);
             }
         }
         if locks.is_empty() {
@@ -134,10 +182,97 @@ impl RebalanceLockManager {
 
     /// Deletes expired locks, so that old groups use no memory.
     pub fn remove_expired(&self, now: Duration) {
-        self.groups.lock().retain(|_, locks| {
-            locks.retain(|_, lock| !lock.is_expired(now));
+        self.groups.lock().retain(|group, locks| {
+            for (queue, _) in locks.extract_if(|_, lock| lock.is_expired(now)) {
+                self.note_change(group, &queue);
+            }
             !locks.is_empty()
         });
+    }
+
+    /// A number for [`Self::confirm_grants`], if a new lock may not be safe in the log yet. That
+    /// may be one that its client renews, because its first request has failed.
+    pub fn unconfirmed_grants(&self) -> Option<u64> {
+        let grants = self.grants.load(Ordering::Acquire);
+        (self.confirmed_grants.load(Ordering::Acquire) < grants).then_some(grants)
+    }
+
+    /// Notes that these locks are safe in the log.
+    pub fn confirm_grants(&self, grants: u64) {
+        self.confirmed_grants.fetch_max(grants, Ordering::AcqRel);
+    }
+
+    /// Renews all locks, and notes changes from now on.
+    pub(crate) fn begin_logging(&self, now: Duration) {
+        let mut groups = self.groups.lock();
+        for lock in groups.values_mut().flat_map(HashMap::values_mut) {
+            lock.renewed_at = now;
+        }
+        *self.unlogged.lock() = Some(BTreeSet::new());
+    }
+
+    pub(crate) fn end_logging(&self) {
+        *self.unlogged.lock() = None;
+    }
+
+    pub(crate) fn has_unlogged(&self) -> bool {
+        self.unlogged
+            .lock()
+            .as_ref()
+            .is_some_and(|all| !all.is_empty())
+    }
+
+    /// The locks that have changed since the last call.
+    pub(crate) fn take_unlogged(&self) -> Vec<QueueLockRow> {
+        let groups = self.groups.lock();
+        let changed = self.unlogged.lock().as_mut().map(std::mem::take);
+        let row = |(group, queue): (String, MessageQueue)| {
+            let lock = groups.get(&group).and_then(|locks| locks.get(&queue));
+            QueueLockRow {
+                client_id: lock.map(|lock| lock.client_id.clone()),
+                group,
+                queue,
+            }
+        };
+        changed.into_iter().flatten().map(row).collect()
+    }
+
+    /// Takes back [`Self::take_unlogged`], because the log has refused the rows.
+    pub(crate) fn restore_unlogged(&self, rows: &[QueueLockRow]) {
+        for row in rows {
+            self.note_change(&row.group, &row.queue);
+        }
+    }
+
+    /// All locks, for a snapshot.
+    pub(crate) fn rows(&self) -> Vec<QueueLockRow> {
+        let mut rows = Vec::new();
+        for (group, locks) in &*self.groups.lock() {
+            rows.extend(locks.iter().map(|(queue, lock)| QueueLockRow {
+                group: group.clone(),
+                queue: queue.clone(),
+                client_id: Some(lock.client_id.clone()),
+            }));
+        }
+        rows
+    }
+
+    /// Applies rows of the log. Those of a snapshot replace all locks.
+    pub(crate) fn apply(&self, rows: Vec<QueueLockRow>, is_snapshot: bool, now: Duration) {
+        let mut groups = self.groups.lock();
+        if is_snapshot {
+            groups.clear();
+        }
+        for row in rows {
+            let locks = groups.entry(row.group.clone()).or_default();
+            locks.remove(&row.queue);
+            let client_id = row.client_id.as_deref();
+            let lock = client_id.and_then(|id| self.new_lock(&row.group, &row.queue, id, now));
+            locks.extend(lock.map(|lock| (row.queue, lock)));
+            if locks.is_empty() {
+                groups.remove(&row.group);
+            }
+        }
     }
 }
 
@@ -201,6 +336,28 @@ mod tests {
         );
         locks.remove_expired(ms(100_000));
         assert_eq!(lock("H", "c1", 100_000), 10);
+    }
+
+    #[test]
+    fn the_next_master_has_the_locks_that_were_logged_and_counts_their_time_anew() {
+        let (master, next) = <(RebalanceLockManager, RebalanceLockManager)>::default();
+        master.try_lock_batch("G", &[queue(0)], "c1", ms(0));
+        assert_eq!(master.unconfirmed_grants(), None, "fixed roles");
+        master.begin_logging(ms(0));
+        next.apply(master.rows(), true, ms(0));
+        master.try_lock_batch("G", &[queue(1), queue(2), queue(3)], "c1", ms(0));
+        master.confirm_grants(master.unconfirmed_grants().unwrap());
+        next.apply(master.take_unlogged(), false, ms(0));
+        master.try_lock_batch("G", &[queue(0), queue(1)], "c1", ms(50_000));
+        assert!(!master.has_unlogged() && master.unconfirmed_grants().is_none());
+        master.unlock_batch("G", &[queue(2)], "c1");
+        master.remove_expired(ms(100_000));
+        next.apply(master.take_unlogged(), false, ms(100_000));
+
+        next.begin_logging(ms(100_000));
+        let all = [0, 1, 2, 3].map(queue);
+        let free = next.try_lock_batch("G", &all, "c2", ms(160_000));
+        assert_eq!(free, BTreeSet::from([queue(2), queue(3)]));
     }
 
     #[test]

@@ -12,6 +12,8 @@ use remoting::RemotingClient;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A route is asked for again after this time.
 const ROUTE_TTL: Duration = Duration::from_secs(5);
+/// After a change of the master, the name servers know the new one within this time.
+const REGISTRATION_TIME: Duration = Duration::from_secs(2);
 /// Limit of remembered routes.
 const MAX_ROUTES: usize = 10_000;
 
@@ -25,6 +27,8 @@ type ExternalAddressMap = Arc<BTreeMap<String, String>>;
 pub struct TopicRouteCache {
     admin: AdminClient,
     known: Mutex<HashMap<Box<str>, CachedRoute>>,
+    /// Routes that were asked for before this time are used only if no name server answers.
+    valid_from: Mutex<Instant>,
     outside: Mutex<Option<(Instant, ExternalAddressMap)>>,
 }
 
@@ -34,8 +38,14 @@ impl TopicRouteCache {
         Self {
             admin: AdminClient::new(client, name_servers).with_timeout(TIMEOUT),
             known: Mutex::default(),
+            valid_from: Mutex::new(Instant::now()),
             outside: Mutex::default(),
         }
+    }
+
+    /// Notes that this broker's group has another master, or none.
+    pub fn invalidate(&self) {
+        *self.valid_from.lock() = Instant::now() + REGISTRATION_TIME;
     }
 
     /// The brokers and queues of a topic; `None` if there is no such topic. If no name server
@@ -44,6 +54,7 @@ impl TopicRouteCache {
         let known = self.known.lock().get(topic).cloned();
         if let Some((asked, route)) = &known
             && asked.elapsed() < ROUTE_TTL
+            && *asked >= *self.valid_from.lock()
         {
             return Some(Arc::clone(route));
         }

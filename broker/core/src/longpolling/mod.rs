@@ -246,6 +246,16 @@ impl PullRequestHoldService {
         woken
     }
 
+    /// Takes all pulls, because this broker is no longer the master.
+    pub fn take_all(&self) -> Vec<SuspendedPull> {
+        let mut table = self.table.lock();
+        let woken: Vec<SuspendedPull> = table.queues.drain().flat_map(|(_, held)| held).collect();
+        table.deadlines.clear();
+        table.connections.clear();
+        self.count.fetch_sub(woken.len(), Ordering::Relaxed);
+        woken
+    }
+
     /// Takes the pulls that have timed out.
     pub fn expired(&self, now: Instant) -> Vec<SuspendedPull> {
         let mut expired = Vec::new();

@@ -196,25 +196,34 @@ impl PullRequestHoldService {
 
     /// Wakes all consumers of a closed connection, so that they end.
     pub fn wake_pops_of(&self, connection: u64) {
+        self.wake_pops_if(|wanted| wanted.connection == connection);
+    }
+
+    /// Wakes all pops, because this broker is no longer the master.
+    pub fn wake_all_pops(&self) {
+        self.wake_pops_if(|_| true);
+    }
+
+    fn wake_pops_if(&self, is_selected: impl Fn(&SuspendedPopCriteria) -> bool) {
         if self.count.load(Ordering::Relaxed) < POP_COUNT_UNIT {
             return;
         }
         let mut table = self.pops.0.lock();
-        let of_connection: Vec<Arc<SuspendedPop>> = table
+        let selected: Vec<Arc<SuspendedPop>> = table
             .topics
             .values()
             .flat_map(HashMap::values)
             .flat_map(BTreeMap::values)
-            .filter(|waiting| waiting.wanted.connection == connection)
+            .filter(|waiting| is_selected(&waiting.wanted))
             .cloned()
             .collect();
-        for waiting in &of_connection {
+        for waiting in &selected {
             table.remove(waiting);
             // This is no wake-up for a message, so it is not passed on.
             waiting.woken.notify_one();
         }
         drop(table);
-        self.woke(of_connection.len());
+        self.woke(selected.len());
     }
 
     fn woke(&self, pops: usize) {

@@ -34,6 +34,7 @@ pub use self::metadata::LoggedMetadata;
 use self::record::StateRecordKind;
 pub use self::record::{DeliveryProgress, StateRecordError};
 pub use self::user_cipher::UserCipher;
+use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::topic::STATE_TOPIC;
@@ -73,6 +74,8 @@ pub struct StateLog {
     on_progress: OnceLock<DeliveryProgressListener>,
     /// Empty in a dledger group.
     metadata: OnceLock<LoggedMetadata>,
+    /// Empty with fixed roles.
+    locks: OnceLock<Arc<RebalanceLockManager>>,
 }
 
 #[derive(Default)]
@@ -152,6 +155,7 @@ impl StateLog {
             lease_until_ms: AtomicU64::new(NO_LEASE),
             on_progress: OnceLock::new(),
             metadata: OnceLock::new(),
+            locks: OnceLock::new(),
         }
     }
 
@@ -164,6 +168,11 @@ impl StateLog {
     pub fn include_metadata(&self, metadata: LoggedMetadata) {
         metadata.committer.set_role(false);
         let _ = self.metadata.set(metadata);
+    }
+
+    /// Makes the locks of ordered consumers a part of the state. Only the first call has an effect.
+    pub fn include_locks(&self, locks: Arc<RebalanceLockManager>) {
+        let _ = self.locks.set(locks);
     }
 
     /// Whether the state follows from the log. Does not block.
@@ -253,6 +262,9 @@ impl StateLog {
             inner.metadata_end = 0;
             metadata.committer.set_role(true);
         }
+        if let Some(locks) = self.locks.get() {
+            locks.begin_logging(self.clock.monotonic());
+        }
         let open_delivery = inner.open_delivery.take();
         if inner.snapshot.is_none() {
             inner.progress = DeliveryProgress::default();
@@ -278,6 +290,9 @@ impl StateLog {
             self.offsets.set_role(false);
             if let Some(metadata) = self.metadata.get() {
                 metadata.committer.set_role(false);
+            }
+            if let Some(locks) = self.locks.get() {
+                locks.end_logging();
             }
             self.must_reload.store(true, Ordering::Release);
             self.is_writer.store(false, Ordering::Release);

@@ -228,6 +228,9 @@ impl StateLog {
         }
         self.offsets.replace_from_log(&update.offsets);
         self.request_modes.replace(update.request_modes);
+        if let Some(locks) = self.locks.get() {
+            locks.apply(update.locks, true, self.clock.monotonic());
+        }
         self.apply_progress(inner, &update.progress);
         let extent = head.position..last.position + u64::from(last.size);
         self.set_snapshot(inner, Some(extent));
@@ -263,6 +266,9 @@ impl StateLog {
         self.offsets.update_from_log(&update.offsets);
         for mode in update.request_modes {
             self.request_modes.set(mode);
+        }
+        if let Some(locks) = self.locks.get() {
+            locks.apply(update.locks, false, self.clock.monotonic());
         }
         if update.progress != DeliveryProgress::default() {
             self.apply_progress(inner, &update.progress);

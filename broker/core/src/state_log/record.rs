@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use store::TimerProgress;
 
 use super::interrupted::DeliveryIntent;
+use crate::client::rebalance_lock::QueueLockRow;
 use crate::metadata::committer::MetadataChangeBatch;
 use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
 
@@ -83,6 +84,9 @@ pub(super) enum StateRow {
     QueueEnds {
         topic: String,
         ends: Vec<(i32, Option<i64>)>,
+        /// See [`StateRow::of_locks`].
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        locks: Vec<QueueLockRow>,
     },
     /// The last row of a snapshot.
     SnapshotEnd {
@@ -94,6 +98,16 @@ pub(super) enum StateRow {
 }
 
 impl StateRow {
+    /// Rows with locks of ordered consumers. Older versions refuse an unknown row, but pass over an
+    /// unknown field. So the locks are in a row that says nothing else.
+    pub(super) fn of_locks(locks: &[QueueLockRow]) -> impl Iterator<Item = Self> {
+        locks.iter().map(|lock| Self::QueueEnds {
+            topic: String::new(),
+            ends: Vec::new(),
+            locks: vec![lock.clone()],
+        })
+    }
+
     /// Whether this is a deletion or a reset. It ends what was committed to a slave before the
     /// slave had it.
     pub(super) fn is_barrier(&self) -> bool {
@@ -216,6 +230,8 @@ pub(super) struct StateUpdate {
     pub(super) users: Vec<String>,
     pub(super) offsets: LoggedOffsetTable,
     pub(super) request_modes: Vec<SetMessageRequestModeRequestBody>,
+    /// Changes of locks, in their order.
+    pub(super) locks: Vec<QueueLockRow>,
     pub(super) progress: DeliveryProgress,
     /// The last row, if it begins a batch of due messages.
     pub(super) open_delivery: Option<DeliveryIntent>,
@@ -288,7 +304,8 @@ impl StateUpdate {
                     .retain(|mode| mode.consumer_group != group);
                 self.deleted_groups.push((group, offsets));
             }
-            StateRow::QueueEnds { topic, ends } => {
+            StateRow::QueueEnds { topic, ends, locks } => {
+                self.locks.extend(locks);
                 self.queue_ends.entry(topic).or_default().extend(ends);
             }
             StateRow::SnapshotEnd { .. } => {}
@@ -325,6 +342,28 @@ mod tests {
         assert_eq!(decode(body.as_bytes()).unwrap(), rows);
         let parts = encode(&rows, 1);
         assert_eq!(decode(&parts[1]).unwrap(), rows[1..]);
+    }
+
+    #[test]
+    fn a_version_without_locks_reads_their_rows() {
+        #[derive(Debug, PartialEq, Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        enum OlderRow {
+            QueueEnds {
+                topic: String,
+                ends: Vec<(i32, Option<i64>)>,
+            },
+        }
+        let lock = QueueLockRow {
+            group: "G".to_owned(),
+            queue: protocol::body::MessageQueue::new("T", "b", 1),
+            client_id: Some("c".to_owned()),
+        };
+        let rows: Vec<StateRow> = StateRow::of_locks(&[lock]).collect();
+        let body = encode(&rows, 1024).concat();
+        assert_eq!(decode(&body).unwrap(), rows);
+        let OlderRow::QueueEnds { topic, ends } = serde_json::from_slice(&body[1..]).unwrap();
+        assert!(topic.is_empty() && ends.is_empty());
     }
 
     #[test]

@@ -250,15 +250,22 @@ impl StateLog {
     fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
+            || self.locks.get().is_some_and(|locks| locks.has_unlogged())
             || inner.progress != inner.logged_progress;
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
         }
         self.prepare_append(inner)?;
+        // A consumer commits its offset before it unlocks its queue.
+        let locks = self.locks.get().map(|all| (all, all.take_unlogged()));
         let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
         let mut rows = inner.progress.rows_since(&inner.logged_progress);
         rows.extend(offsets.iter().cloned().map(StateRow::Offsets));
+        rows.extend(locks.iter().flat_map(|(_, rows)| StateRow::of_locks(rows)));
         if let Err(error) = self.write_rows(inner, rows) {
+            if let Some((all, rows)) = &locks {
+                all.restore_unlogged(rows);
+            }
             self.offsets.restore_unlogged(&offsets);
             return Err(error);
         }
@@ -353,6 +360,9 @@ impl StateLog {
         self.offsets.clear_unlogged();
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
         rows.extend(offsets.into_iter().map(StateRow::Offsets));
+        if let Some(locks) = self.locks.get() {
+            rows.extend(StateRow::of_locks(&locks.rows()));
+        }
         for (topic, queue_ids) in self.store.queues() {
             let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
             let ends: Vec<(i32, Option<i64>)> = queue_ids
@@ -363,6 +373,7 @@ impl StateLog {
             rows.extend(ends.chunks(ITEMS_PER_ROW).map(|ends| StateRow::QueueEnds {
                 topic: topic.clone(),
                 ends: ends.to_vec(),
+                locks: Vec::new(),
             }));
         }
         let queue = self.store.find_queue(STATE_TOPIC, 0);

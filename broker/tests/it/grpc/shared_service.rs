@@ -375,9 +375,9 @@ async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_anothe
     rig.stop().await;
 }
 
-const PERMISSIONS: &str = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [G=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
+pub(super) const PERMISSIONS: &str = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [G=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
 
-fn with_accounts(directory: &std::path::Path, accounts: &str) -> BrokerConfig {
+pub(super) fn with_accounts(directory: &std::path::Path, accounts: &str) -> BrokerConfig {
     std::fs::write(directory.join("plain_acl.yml"), accounts).unwrap();
     let credentials = r#"{"accessKey":"administrator","secretKey":"secret-2"}"#;
     BrokerConfig {

@@ -15,10 +15,11 @@ import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.SendStatus;
+import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageExt;
 
-/** A group that elects its master loses it with SIGKILL while a stock producer sends and a stock consumer reads. */
+/** A group that elects its master loses it with SIGKILL while a stock producer sends and a stock consumer reads, both with default timing. */
 final class Failover {
     private static final int BEFORE = 500;
     private static final int AFTER = 500;
@@ -53,7 +54,8 @@ final class Failover {
         Set<String> got = new ConcurrentSkipListSet<>();
         Set<String> returned = ConcurrentHashMap.newKeySet();
         Set<String> again = ConcurrentHashMap.newKeySet();
-        DefaultMQPushConsumer consumer = rig.newPushConsumer();
+        DefaultMQPushConsumer consumer = rig.connect(new DefaultMQPushConsumer(rig.group));
+        consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.subscribe(rig.topic, "*");
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
             for (MessageExt message : messages) {
@@ -70,20 +72,17 @@ final class Failover {
         });
         consumer.setConsumeMessageBatchMaxSize(1);
         rig.start(consumer);
-        DefaultMQProducer producer = rig.newProducer();
-        producer.setPollNameServerInterval(500);
-        producer.setSendMsgTimeout(3_000);
+        DefaultMQProducer producer = rig.connect(new DefaultMQProducer(rig.group + "_P"));
         producer.start();
         rig.onClose(producer::shutdown);
 
         Set<String> acknowledged = new TreeSet<>();
         long last = System.nanoTime();
         long outage = 0;
-        String killed = null;
         for (int n = 0; n < BEFORE + AFTER; n++) {
             if (n == BEFORE) {
-                killed = master(rig, name);
-                kill(killed, pids);
+                until("a master", () -> master(rig, name) != null);
+                kill(master(rig, name), pids);
             }
             String body = Integer.toString(n);
             Message message = new Message(rig.topic, body.getBytes(StandardCharsets.UTF_8));
@@ -99,8 +98,6 @@ final class Failover {
             outage = Math.max(outage, System.nanoTime() - last);
             last = System.nanoTime();
         }
-        String old = killed;
-        until("another master in the name server's table", () -> master(rig, name) != null && !master(rig, name).equals(old));
         try {
             until("everything acknowledged", () -> got.containsAll(acknowledged));
         } catch (Rig.Failed e) {

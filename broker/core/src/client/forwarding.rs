@@ -1,0 +1,118 @@
+//! What a member of a group knows about the requests that it forwards to its master.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// A process that has not run for this long finds requests in its sockets that stock producers have
+/// given up, and repeated elsewhere.
+const FREEZE: Duration = Duration::from_secs(3);
+/// Time in which it has read them.
+const BACKLOG_TIME: Duration = Duration::from_secs(1);
+
+/// Forwarded requests of all clients.
+#[derive(Debug, Default)]
+pub struct ForwardingState {
+    /// Each request without a response has a clone.
+    unanswered: Arc<()>,
+    times: Mutex<ForwardingTimes>,
+    is_closed: watch::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+struct ForwardingTimes {
+    last_request: Option<Instant>,
+    last_tick: Option<Instant>,
+    woke_up: Option<Instant>,
+}
+
+/// Counts a forwarded request as unanswered until it is dropped.
+#[derive(Debug)]
+pub struct ForwardedRequestGuard {
+    _counted: Arc<()>,
+}
+
+impl ForwardingState {
+    /// Notes that a request is forwarded.
+    pub fn begin(&self, now: Instant) -> ForwardedRequestGuard {
+        self.times.lock().last_request = Some(now);
+        ForwardedRequestGuard {
+            _counted: Arc::clone(&self.unanswered),
+        }
+    }
+
+    /// Number of forwarded requests without a response.
+    pub fn unanswered(&self) -> usize {
+        Arc::strong_count(&self.unanswered) - 1
+    }
+
+    /// Whether all requests are answered, and none was forwarded for this long.
+    pub fn is_idle(&self, time: Duration, now: Instant) -> bool {
+        let last = self.times.lock().last_request;
+        self.unanswered() == 0 && last.is_none_or(|last| now >= last + time)
+    }
+
+    /// Notes that the process runs. Call it at least once a second.
+    pub fn tick(&self, now: Instant) {
+        let mut times = self.times.lock();
+        let last = times.last_tick.replace(now);
+        if last.is_some_and(|last| now > last + FREEZE) {
+            times.woke_up = Some(now);
+        }
+    }
+
+    /// Whether a request that is read now may have waited through a freeze of this process.
+    pub fn was_frozen(&self, now: Instant) -> bool {
+        let times = self.times.lock();
+        times.last_tick.is_some_and(|last| now > last + FREEZE)
+            || times.woke_up.is_some_and(|at| now < at + BACKLOG_TIME)
+    }
+
+    /// Ends the forwarding, because the broker stops.
+    pub fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    /// Whether [`Self::close`] was called.
+    pub fn is_closed(&self) -> bool {
+        *self.is_closed.borrow()
+    }
+
+    /// Waits for [`Self::close`].
+    pub async fn closed(&self) {
+        let _ = self.is_closed.subscribe().wait_for(|closed| *closed).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_freeze_is_noticed_before_and_after_the_next_tick() {
+        let (state, start) = (ForwardingState::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        assert!(!state.was_frozen(at(60_000)), "nothing ticks");
+        state.tick(at(0));
+        state.tick(at(2_000));
+        assert!(!state.was_frozen(at(2_500)));
+        assert!(state.was_frozen(at(60_000)));
+        state.tick(at(60_000));
+        assert!(state.was_frozen(at(60_900)));
+        assert!(!state.was_frozen(at(61_000)));
+    }
+
+    #[test]
+    fn a_request_counts_until_it_is_answered_and_some_time_has_passed() {
+        let (state, start) = (ForwardingState::default(), Instant::now());
+        let is_idle = |after| state.is_idle(Duration::from_secs(2), start + after);
+        assert!(is_idle(Duration::ZERO));
+        let request = state.begin(start);
+        assert!(!is_idle(Duration::from_secs(10)));
+        drop(request);
+        assert!(!is_idle(Duration::from_secs(1)));
+        assert!(is_idle(Duration::from_secs(2)));
+    }
+}

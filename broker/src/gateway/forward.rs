@@ -1,0 +1,143 @@
+//! Serves the calls of a gRPC client while this broker is not the master: each becomes a remoting
+//! request to the master. The rules are in [`crate::messaging::forward`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use broker_core::client::ClientSession as _;
+use grpc::code;
+use grpc::message::{Message, SendResultEntry, Status, message_type};
+use protocol::header::SendMessageRequestHeader;
+use protocol::message::MessageId;
+use protocol::{RemotingCommand, request_code};
+use remoting::Connection;
+
+use super::messages::TransactionId;
+use super::producer::check_message;
+use super::session::GrpcSession;
+use super::{GrpcGateway, topic_of};
+use crate::authorization::Principal;
+use crate::messaging::forward::{
+    ForwardDecision, ForwardPolicy, ForwardedClient, MasterLink, is_serving_master,
+};
+use crate::request_error::RequestError;
+
+impl ForwardedClient for Arc<GrpcSession> {
+    fn id(&self) -> u64 {
+        GrpcSession::id(self)
+    }
+
+    fn request_handler(&self) -> Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync> {
+        let session = Arc::downgrade(self);
+        Box::new(move |_, request| {
+            if request.code == request_code::CHECK_TRANSACTION_STATE
+                && let Some(session) = session.upgrade()
+            {
+                session.check_transaction(&request.body);
+            }
+        })
+    }
+}
+
+impl GrpcGateway {
+    /// The link to the master for a call, or `None` if this broker has to serve it. Waits while the
+    /// group has no master.
+    #[inline]
+    pub(super) async fn master_link(
+        &self,
+        session: &Arc<GrpcSession>,
+        policy: ForwardPolicy,
+    ) -> Result<Option<Arc<MasterLink>>, RequestError> {
+        if is_serving_master(&self.broker) && !session.has_forwarded.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        Box::pin(self.wait_for_master(session, policy)).await
+    }
+
+    async fn wait_for_master(
+        &self,
+        session: &Arc<GrpcSession>,
+        policy: ForwardPolicy,
+    ) -> Result<Option<Arc<MasterLink>>, RequestError> {
+        loop {
+            let decision = {
+                let mut forwarder = session.forwarder.lock();
+                let decision = forwarder.decide(&self.broker, session, policy, None);
+                let has_link = !forwarder.is_bypassed(&self.broker);
+                session.has_forwarded.store(has_link, Ordering::Relaxed);
+                decision
+            };
+            match decision {
+                ForwardDecision::Local => return Ok(None),
+                ForwardDecision::Hold(delay) => tokio::time::sleep(delay).await,
+                ForwardDecision::Forward(link) => return Ok(Some(link)),
+                ForwardDecision::Refuse(refused) => return Err(refused),
+            }
+        }
+    }
+
+    /// Returns the master's response if it is a success.
+    pub(super) async fn ask_master(
+        &self,
+        link: &Arc<MasterLink>,
+        principal: &Principal,
+        request: RemotingCommand,
+    ) -> Result<RemotingCommand, RequestError> {
+        RequestError::check(link.send(&self.broker, principal, request).await?)
+    }
+
+    /// Sends a message before it returns, so that the messages of a call keep their order.
+    pub(super) fn send_to_master(
+        &self,
+        link: &Arc<MasterLink>,
+        session: &Arc<GrpcSession>,
+        principal: &Principal,
+        mut message: Message,
+    ) -> Result<impl Future<Output = Result<SendResultEntry, Status>> + Send + use<>, Status> {
+        let (broker, mut properties) = (&self.broker, Vec::new());
+        let name = topic_of(message.topic.take())?;
+        let topic = broker.metadata.topics.get(&name);
+        let topic = topic.ok_or_else(|| super::topic_not_found(&name))?;
+        let config = broker.node.config();
+        let sent = check_message(broker, &config, &topic, message, &mut properties)?;
+        if session.add_publication(principal, &name) {
+            session.register(principal)?;
+        }
+        let header = SendMessageRequestHeader {
+            producer_group: name.clone(),
+            topic: name,
+            queue_id: sent.queue_id(&topic),
+            sys_flag: sent.sys_flag(),
+            born_timestamp: sent.born_timestamp,
+            properties: Some(String::from_utf8_lossy(&properties).into_owned()),
+            ..SendMessageRequestHeader::default()
+        };
+        let request = RemotingCommand::request(request_code::SEND_MESSAGE)
+            .with_header(&header)
+            .with_body(sent.body);
+        let response = link.send(broker, principal, request);
+        let (message_id, is_half) = (sent.message_id, sent.kind == message_type::TRANSACTION);
+        Ok(async move {
+            let response = RequestError::check(response.await?)?;
+            let offset = response.ext("queueOffset").and_then(|o| o.parse().ok());
+            let (Some(id), Some(offset)) =
+                (response.ext("msgId").and_then(MessageId::parse), offset)
+            else {
+                let text = "the response of the master cannot be read";
+                return Err(Status::new(code::INTERNAL_SERVER_ERROR, text));
+            };
+            let transaction = is_half.then(|| TransactionId {
+                log_offset: id.offset,
+                queue_offset: offset,
+                message_id: message_id.as_str().into(),
+            });
+            Ok(SendResultEntry {
+                status: Some(Status::ok()),
+                transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
+                message_id,
+                offset,
+                recall_handle: response.ext("recallHandle").unwrap_or_default().to_owned(),
+            })
+        })
+    }
+}

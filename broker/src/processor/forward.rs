@@ -1,0 +1,237 @@
+//! Forwards or holds the requests of a remoting client while this broker is not the master. The
+//! rules are in [`crate::messaging::forward`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use bytes::BytesMut;
+use memory::{MemoryReservation, SMALL_BYTES};
+use protocol::header::{ChangeInvisibleTimeResponseHeader, PopMessageResponseHeader};
+use protocol::message::pull_sys_flag;
+use protocol::pull::PullHeader;
+use protocol::{RemotingCommand, request_code as code, response_code};
+use remoting::Connection;
+use remoting::server::RemotingRequestView;
+
+use super::handler::RequestError;
+use super::routes::RequestDispatchEntry;
+use super::{MIN_REQUEST_WEIGHT, pop, respond_inline};
+use crate::authorization::Principal;
+use crate::messaging::forward::{
+    FLAG_FORWARDED, FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM,
+    MasterLink, RequestForwarder, is_poll,
+};
+use crate::request_error::busy;
+
+/// How long a client has for a request of the master; as long as the master waits.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause of a connection while the master is slower than its client.
+const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(5);
+
+impl ForwardedClient for Arc<Connection> {
+    fn id(&self) -> u64 {
+        Connection::id(self)
+    }
+
+    fn request_handler(&self) -> Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync> {
+        let client = Arc::clone(self);
+        Box::new(move |master, request| {
+            if client.is_congested() {
+                // A transaction is checked again later.
+                master.send(&RemotingCommand::from(busy()).reply_to(&request));
+            } else if request.is_oneway() {
+                client.oneway(request);
+            } else {
+                let (client, master) = (Arc::clone(&client), Arc::clone(master));
+                tokio::spawn(async move {
+                    if let Ok(response) = client.invoke(request.clone(), CLIENT_TIMEOUT).await {
+                        master.send(&response.reply_to(&request));
+                    }
+                });
+            }
+        })
+    }
+}
+
+/// Forwards, holds or refuses a request. Returns false if this broker has to serve it.
+#[cold]
+pub(super) fn intercept(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    principal: &Principal,
+    forwarder: &mut RequestForwarder,
+    request: &RemotingRequestView<'_>,
+    out: &mut BytesMut,
+) -> bool {
+    let Some(policy) = policy(broker, request) else {
+        return false;
+    };
+    let header = &request.header;
+    let sender_term = if header.flag & FLAG_FORWARDED != 0 {
+        header.ext_get(MASTER_TERM).and_then(|t| t.parse().ok())
+    } else if policy == ForwardPolicy::AlsoWithFixedRoles {
+        // From a slave of an older version.
+        header.ext_get(FORWARDED).map(|_| u64::MAX)
+    } else {
+        None
+    };
+    let mut decision = forwarder.decide(broker, connection, policy, sender_term);
+    if policy == ForwardPolicy::AlsoWithFixedRoles
+        && matches!(decision, ForwardDecision::Forward(_))
+        && let Err(refused) = pop::authorize_lease_change(broker, principal, request)
+    {
+        decision = ForwardDecision::Refuse(refused);
+    }
+    let refused = match decision {
+        ForwardDecision::Local => return false,
+        ForwardDecision::Hold(delay) => {
+            connection.defer_request(delay);
+            return true;
+        }
+        ForwardDecision::Refuse(refused) => refused,
+        ForwardDecision::Forward(link) if link.is_congested() => {
+            connection.defer_request(BACKPRESSURE_PAUSE);
+            return true;
+        }
+        ForwardDecision::Forward(link) => {
+            let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
+            if let Some(memory) = reserve(broker, connection, weight) {
+                forward(broker, connection, principal, &link, request, memory);
+                return true;
+            }
+            if connection.in_flight() > 0 && !is_poll(header.code) {
+                connection.defer_request(BACKPRESSURE_PAUSE);
+                return true;
+            }
+            busy()
+        }
+    };
+    let refusal = refusal(broker, header.code, refused);
+    respond_inline(&refusal.reply_to(request), out);
+    true
+}
+
+/// A forwarded request may wait for long, so it takes only spare memory. A large send, for which
+/// that may never be enough, takes any if it is the only one of its connection.
+fn reserve(
+    broker: &BrokerState,
+    connection: &Connection,
+    bytes: usize,
+) -> Option<MemoryReservation> {
+    let pool = &broker.node.memory.requests;
+    let is_single = bytes > SMALL_BYTES && connection.in_flight() == 0;
+    pool.try_reserve_spare(bytes)
+        .or_else(|| is_single.then(|| pool.try_reserve(bytes)).flatten())
+}
+
+fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
+    match request.header.code {
+        code::SEND_MESSAGE
+        | code::SEND_MESSAGE_V2
+        | code::SEND_BATCH_MESSAGE
+        | code::END_TRANSACTION
+        | code::POP_MESSAGE => Some(ForwardPolicy::Always),
+        code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
+            Some(ForwardPolicy::AlsoWithFixedRoles)
+        }
+        code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => pull_policy(broker, request),
+        other => RequestDispatchEntry::of(other)?.forward,
+    }
+}
+
+/// A slave that may be read keeps the pulls that are meant for it: those without an offset to
+/// commit, which consumers send only to a master, unless they would wait for new messages.
+fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
+    if broker.node.role.current().term == 0 {
+        return None;
+    }
+    if !broker.node.config().slave_read_enable {
+        return Some(ForwardPolicy::Read);
+    }
+    let pull = PullHeader::parse(&request.header).ok()?;
+    let has = |flag: i32| pull.sys_flag & flag != 0;
+    let end = || broker.store.cached_end_offset(&pull.topic, pull.queue_id);
+    let is_for_master = has(pull_sys_flag::COMMIT_OFFSET)
+        || has(pull_sys_flag::SUSPEND) && end().is_none_or(|end| pull.queue_offset >= end)
+        // It serves only pulls of consumers from which it has had a heartbeat.
+        || !has(pull_sys_flag::SUBSCRIPTION)
+            && broker.clients.consumers.group(&pull.consumer_group).is_none();
+    Some(if is_for_master {
+        ForwardPolicy::IfReachable
+    } else {
+        ForwardPolicy::IfUndecided
+    })
+}
+
+fn forward(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    principal: &Principal,
+    link: &Arc<MasterLink>,
+    request: &RemotingRequestView<'_>,
+    memory: MemoryReservation,
+) {
+    let (command, reply) = (request.to_command(), request.reply_key());
+    let (code, empty) = (command.code, empty_poll_response(&command));
+    let in_flight = if is_poll(code) { 0 } else { request.frame_len };
+    connection.begin_waiting(in_flight);
+    let response = link.send(broker, principal, command);
+    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    tokio::spawn(async move {
+        let _memory = memory;
+        let pool = &broker.node.memory.responses;
+        let response = match (response.await, empty) {
+            // The consumer asks again, and a popped message comes again.
+            (Ok(response), Some(_))
+                if response.body.len() > SMALL_BYTES
+                    && pool.try_reserve(response.body.len()).is_none() =>
+            {
+                refusal(&broker, code, busy())
+            }
+            (Ok(response), _) | (Err(_), Some(response)) => response,
+            (Err(failed), None) => refusal(&broker, code, failed),
+        };
+        connection.end_waiting(in_flight);
+        connection.send(&response.reply_to(&reply));
+    });
+}
+
+/// The response to a pull or a pop after which its consumer asks again at once. After an error it
+/// would wait for 3 s.
+fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
+    match request.code {
+        code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {
+            let offset = request.ext("queueOffset")?;
+            Some(
+                RemotingCommand::response(response_code::PULL_RETRY_IMMEDIATELY)
+                    .with_ext("nextBeginOffset", offset)
+                    .with_ext("minOffset", "0")
+                    .with_ext("maxOffset", offset)
+                    .with_ext("suggestWhichBrokerId", "0"),
+            )
+        }
+        code::POP_MESSAGE => Some(
+            RemotingCommand::response(response_code::POLLING_TIMEOUT)
+                .with_header(&PopMessageResponseHeader::default()),
+        ),
+        _ => None,
+    }
+}
+
+/// Java's clients read some fields before they look at the response code.
+fn refusal(broker: &BrokerState, request: i32, refused: RequestError) -> RemotingCommand {
+    let response = RemotingCommand::from(refused);
+    match request {
+        code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
+            let config = broker.node.config();
+            response
+                .with_ext("MSG_REGION", &config.region_id)
+                .with_ext("TRACE_ON", config.trace_on.to_string())
+        }
+        code::CHANGE_MESSAGE_INVISIBLETIME => {
+            response.with_header(&ChangeInvisibleTimeResponseHeader::default())
+        }
+        _ => response,
+    }
+}

@@ -1,0 +1,260 @@
+//! Clients that keep the address of a former master, as stock clients do for 30 s.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use harness::{RecordingClient, TIMEOUT, eventually, json_body, pull_request, request};
+use parking_lot::Mutex;
+use protocol::{RemotingCommand, request_code as code, response_code};
+use remoting::RemotingClient;
+use rustix::process::Signal;
+
+use crate::common::load::{TOPIC, message, place};
+use crate::group::DLedgerCluster;
+use crate::ordered_producer::{LONG_PAUSE, OrderedProducer, numbered};
+use crate::transactions::{commit, half_message};
+
+async fn group(dir: &tempfile::TempDir, more: &str) -> (DLedgerCluster, usize) {
+    let cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
+    cluster.all_sure().await;
+    let leader = cluster.taking().await;
+    served(&client(&cluster, leader), numbered(0)).await;
+    (cluster, leader)
+}
+
+fn client(cluster: &DLedgerCluster, at: usize) -> RecordingClient {
+    RecordingClient::new(cluster.nodes[at].address.parse().unwrap())
+}
+
+/// Repeats a request while it is refused for want of a master.
+async fn served(client: &RecordingClient, request: RemotingCommand) -> RemotingCommand {
+    let response = eventually("a master", async || {
+        let response = client.send(request.clone()).await;
+        (response.code != response_code::SERVICE_NOT_AVAILABLE).then_some(response)
+    })
+    .await;
+    assert!(response.is_success(), "{response:?}");
+    response
+}
+
+fn heartbeat(client_id: &str, groups: &str) -> RemotingCommand {
+    let body = format!(r#"{{"clientID":"{client_id}",{groups}}}"#);
+    RemotingCommand::request(code::HEART_BEAT).with_body(body)
+}
+
+/// Whether the client has the lock of queue 0 afterwards.
+async fn lock(at: &RecordingClient, code: i32, group: &str, client_id: &str) -> bool {
+    let queue = format!(r#"{{"brokerName":"group","queueId":0,"topic":"{TOPIC}"}}"#);
+    let body =
+        format!(r#"{{"clientId":"{client_id}","consumerGroup":"{group}","mqSet":[{queue}]}}"#);
+    let response = served(at, RemotingCommand::request(code).with_body(body)).await;
+    String::from_utf8_lossy(&response.body).contains("queueId")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_route() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut cluster, first) = group(&dir, "shutdownDrainMs=2000\n").await;
+    cluster.known_as_master(first).await;
+    let producer = OrderedProducer::start(&cluster.nodes[first].address);
+    let stop = Arc::new(AtomicBool::new(false));
+    let (admin, stopped) = (cluster.admin.clone(), Arc::clone(&stop));
+    let changed = Arc::new(Mutex::new(Instant::now()));
+    let last_change = Arc::clone(&changed);
+    let router = tokio::spawn(async move {
+        while !stopped.load(Ordering::Relaxed) {
+            let route = admin.topic_route(TOPIC).await.unwrap().unwrap();
+            let has_master = route.broker_datas[0].broker_addrs.contains_key(&0);
+            assert!(has_master || last_change.lock().elapsed() > LONG_PAUSE);
+        }
+    });
+    // Away from the producer's member, between two others, and back.
+    for next in [first + 1, first + 2, first].map(|at| at % 3) {
+        producer.go_on(Duration::ZERO).await;
+        *changed.lock() = Instant::now();
+        eventually("the transfer", async || {
+            let leader = cluster.leader(|_| true).await;
+            let (from, to) = (&cluster.nodes[leader].address, &cluster.nodes[next].name);
+            let _ = cluster
+                .admin
+                .dledger_transfer_leadership(from, Some(to))
+                .await;
+            leader == next
+        })
+        .await;
+        cluster.known_as_master(next).await;
+    }
+    producer.go_on(Duration::ZERO).await;
+    *changed.lock() = Instant::now();
+    cluster.nodes[first].signal(Signal::TERM);
+    let name = cluster.nodes[first].name.clone();
+    let last = cluster.leader(|s| s.self_id != name).await;
+    // It stays for longer than `shutdownDrainMs`, because it is used.
+    producer.go_on(Duration::from_millis(2_500)).await;
+    producer.check(&cluster.nodes[last].address).await;
+    stop.store(true, Ordering::Relaxed);
+    router.await.unwrap();
+    eventually("it ends", async || cluster.nodes[first].has_ended()).await;
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let more = "transactionCheckInterval=100\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
+    let (cluster, leader) = group(&dir, more).await;
+    let (master, follower) = (client(&cluster, leader), client(&cluster, (leader + 1) % 3));
+    follower.answers(|_| Some(RemotingCommand::response(response_code::SUCCESS)));
+    let producers = r#""producerDataSet":[{"groupName":"P"}]"#;
+    served(&follower, heartbeat("p", producers)).await;
+
+    // The master sees the client's address, whatever the client says.
+    let sent = served(
+        &follower,
+        numbered(1).with_ext("principalAddress", "10.1.2.3:4"),
+    )
+    .await;
+    assert_eq!(place(&sent), Some((0, 1)));
+    let (at_master, at_follower) = [leader, (leader + 1) % 3]
+        .map(|at| &cluster.nodes[at].address)
+        .into();
+    let (messages, _) = cluster.admin.pull(at_master, TOPIC, 0, 1, 1).await.unwrap();
+    let connection = follower.remoting.connection(at_follower).await.unwrap();
+    assert_eq!(messages[0].born_host, connection.local());
+
+    // Its requests come back.
+    served(&follower, half_message("open")).await;
+    follower.until_asked(code::CHECK_TRANSACTION_STATE, 1).await;
+    let question = &follower.asked(code::CHECK_TRANSACTION_STATE)[0];
+    let field = |name| question.ext(name).unwrap();
+    let decision = commit(field("tranStateTableOffset"), field("commitLogOffset"));
+    served(&follower, decision).await;
+    let reply = RemotingCommand {
+        code: code::SEND_REPLY_MESSAGE,
+        ..message("reply")
+    };
+    let reply = reply.with_ext("queueId", "1");
+    served(
+        &master,
+        reply.with_ext("properties", "REPLY_TO_CLIENT\u{1}p\u{2}"),
+    )
+    .await;
+    assert_eq!(follower.asked(code::PUSH_REPLY_MESSAGE_TO_CLIENT).len(), 1);
+
+    // A consumer of which no member has had a heartbeat commits with its pull.
+    let pull = pull_request("G", TOPIC, 0, 2, "*", 0)
+        .with_ext("sysFlag", "3")
+        .with_ext("commitOffset", "2");
+    let pulled = served(&follower, pull).await;
+    assert!(pulled.body.windows(4).any(|part| part == b"open"));
+    let queue = [("consumerGroup", "G"), ("topic", TOPIC), ("queueId", "0")];
+    let offset = master.ok(code::QUERY_CONSUMER_OFFSET, &queue).await;
+    assert_eq!(offset.ext("offset"), Some("2"));
+    follower.create_topic("Made", 2).await;
+    master
+        .ok(code::GET_TOPIC_CONFIG, &[("topic", "Made")])
+        .await;
+
+    // A request for the master of this term goes no further.
+    let term = cluster.status(leader).await.unwrap().term;
+    let mut forwarded = numbered(2).with_ext("masterTerm", term.to_string());
+    forwarded.flag = 1 << 8;
+    let refused = follower.send(forwarded).await;
+    assert_eq!(refused.code, response_code::SERVICE_NOT_AVAILABLE);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut cluster, first) = group(&dir, "").await;
+    let consumer = RemotingClient::default();
+    let address = cluster.nodes[first].address.clone();
+    let connection = consumer.connection(&address).await.unwrap();
+    for is_killed in [false, true] {
+        // It would wait for longer than the test.
+        let pull = connection.invoke(pull_request("G", TOPIC, 0, 1, "*", 120_000), TIMEOUT);
+        let change = async {
+            let behind = request(code::GET_CONSUMER_LIST_BY_GROUP, &[("consumerGroup", "G")]);
+            connection.invoke(behind, TIMEOUT).await.unwrap();
+            let leader = cluster.leader(|s| !is_killed || s.self_id != cluster.nodes[first].name);
+            let leader = leader.await;
+            if is_killed {
+                return cluster.nodes[leader].kill();
+            }
+            eventually("the transfer", async || {
+                let _ = cluster
+                    .admin
+                    .dledger_transfer_leadership(&address, None)
+                    .await;
+                cluster.leader(|_| true).await != first
+            })
+            .await;
+        };
+        let (pulled, ()) = tokio::join!(biased; pull, change);
+        assert_eq!(pulled.unwrap().ext("nextBeginOffset"), Some("1"));
+        cluster.taking().await;
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_rebalance() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut cluster, first) = group(&dir, "").await;
+    let members: Vec<_> = (0..3).map(|at| client(&cluster, at)).collect();
+    let subscription = format!(r#""subscriptionDataSet":[{{"topic":"{TOPIC}","subString":"*"}}]"#);
+    for group in ["ordered", "concurrent", "new"] {
+        let consumer = format!(
+            r#""consumerDataSet":[{{"groupName":"{group}","consumeType":"CONSUME_PASSIVELY",{subscription}}}]"#
+        );
+        for at in [first, first + 1, first + 2] {
+            served(&members[at % 3], heartbeat("a", &consumer)).await;
+        }
+        let queue = [("consumerGroup", group), ("topic", TOPIC), ("queueId", "0")];
+        let commit = request(code::UPDATE_CONSUMER_OFFSET, &queue).with_ext("commitOffset", "0");
+        if group != "new" {
+            served(&members[first], commit).await;
+        }
+    }
+    let follower = &members[(first + 1) % 3];
+    assert!(lock(follower, code::LOCK_BATCH_MQ, "released", "a").await);
+    lock(follower, code::UNLOCK_BATCH_MQ, "released", "a").await;
+    assert!(lock(follower, code::LOCK_BATCH_MQ, "ordered", "a").await);
+    cluster.nodes[first].kill();
+
+    let second = cluster.taking().await;
+    let master = &members[second];
+    let is_member = async |group: &str| {
+        let list = request(
+            code::GET_CONSUMER_LIST_BY_GROUP,
+            &[("consumerGroup", group)],
+        );
+        json_body(&served(master, list).await)["consumerIdList"][0] == "a"
+    };
+    let notices = || master.asked(code::NOTIFY_CONSUMER_IDS_CHANGED).len();
+    let mut before = 0;
+    for expected in [false, true] {
+        eventually("the members change", async || {
+            assert!(is_member("ordered").await && is_member("new").await);
+            before = if expected { before } else { notices() };
+            is_member("concurrent").await == expected
+        })
+        .await;
+    }
+    eventually("the second notice", async || notices() > before).await;
+    assert!(!lock(master, code::LOCK_BATCH_MQ, "ordered", "b").await);
+    assert!(lock(master, code::LOCK_BATCH_MQ, "released", "b").await);
+
+    // From the log alone.
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.start();
+    }
+    let master = client(&cluster, cluster.taking().await);
+    assert!(!lock(&master, code::LOCK_BATCH_MQ, "ordered", "b").await);
+    assert!(lock(&master, code::LOCK_BATCH_MQ, "ordered", "a").await);
+    assert!(!lock(&master, code::LOCK_BATCH_MQ, "released", "a").await);
+    cluster.end().await;
+}

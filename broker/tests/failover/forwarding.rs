@@ -1,0 +1,42 @@
+//! Clients that keep the address of a former master. `tests/dledger` has the other cases.
+
+use std::time::Duration;
+
+use harness::eventually;
+use protocol::request_code;
+use rustix::process::Signal;
+
+use crate::common::load::TOPIC;
+use crate::group::{FailoverGroup, GROUP, REQUIRED};
+use crate::ordered_producer::{OrderedProducer, numbered};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_master_that_stops_costs_no_send_and_no_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = format!("{REQUIRED}shutdownDrainMs=2000\n");
+    let mut group = FailoverGroup::start(dir.path(), 2, &config).await;
+    let first = group.settled().await;
+    let is_granted = async |at: usize, client: &str| {
+        let queue = format!(r#"{{"brokerName":"{GROUP}","queueId":0,"topic":"{TOPIC}"}}"#);
+        let body = format!(r#"{{"clientId":"{client}","consumerGroup":"G","mqSet":[{queue}]}}"#);
+        let response = group
+            .client(at)
+            .with_body(request_code::LOCK_BATCH_MQ, body)
+            .await;
+        assert!(response.is_success(), "{response:?}");
+        String::from_utf8_lossy(&response.body).contains("queueId")
+    };
+    assert!(group.client(first).send(numbered(0)).await.is_success());
+    assert!(is_granted(first, "a").await);
+    let producer = OrderedProducer::start(&group.members[first].address);
+    producer.go_on(Duration::ZERO).await;
+
+    group.members[first].signal(Signal::TERM);
+    let second = 1 - first;
+    group.known_as_master(second).await;
+    producer.go_on(Duration::ZERO).await;
+    assert!(!is_granted(second, "b").await);
+    producer.check(&group.members[second].address).await;
+    eventually("it ends", async || group.members[first].has_ended()).await;
+    group.end().await;
+}

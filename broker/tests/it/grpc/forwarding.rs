@@ -1,0 +1,114 @@
+//! A member of a group that is not its master, with access control.
+
+use broker::Broker;
+use harness::{free_ports, send_request, spawn_broker};
+
+use super::shared_service::{PERMISSIONS, with_accounts};
+use super::*;
+
+/// The master and the follower of a dledger group, which both have all users.
+async fn group(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
+    let ports = free_ports(2);
+    let mut members = Vec::new();
+    for (at, directory) in directories.iter().enumerate() {
+        let config = BrokerConfig {
+            broker_ip1: "127.0.0.1".to_owned(),
+            enable_dleger_commit_log: true,
+            d_leger_group: "group".to_owned(),
+            d_leger_peers: format!("n0-127.0.0.1:{};n1-127.0.0.1:{}", ports[0], ports[1]),
+            d_leger_self_id: format!("n{at}"),
+            preferred_leader_id: "n0".to_owned(),
+            authentication_enabled: true,
+            authorization_enabled: true,
+            migrate_auth_from_v1_enabled: true,
+            transaction_check_interval: 100,
+            transaction_time_out: 0,
+            transaction_check_max: 1_000_000,
+            ..with_accounts(directory.path(), PERMISSIONS)
+        };
+        members.push(spawn_broker(config).await);
+    }
+    eventually("a master, and users", async || {
+        let has_users = |b: &Arc<Broker>| b.state.metadata.users.find("somebody").is_some();
+        members[0].state.node.is_master() && members.iter().all(has_users)
+    })
+    .await;
+    members.try_into().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [master, follower] = group(&directories).await;
+    let administrator = accounts::client(&follower, "administrator", "secret-2");
+    let somebody = accounts::client(&follower, "somebody", "secret-1");
+    let own = accounts::create("own").with_ext("attributes", "+message.type=MIXED");
+    eventually("the topic", async || {
+        administrator.call(own.clone()).await.is_success()
+            && follower.state.metadata.topics.get("own").is_some()
+    })
+    .await;
+
+    let send = |topic| send_request(topic, 0, 1, "", b"remoting");
+    assert_eq!(
+        somebody.call(send("other")).await.code,
+        response_code::NO_PERMISSION
+    );
+    let refused = somebody.call(accounts::create("made")).await;
+    assert_eq!(refused.code, response_code::NO_PERMISSION);
+    // Only super users set quotas, although one has signed the forwarded request.
+    let acl = r#"{"subject":"User:somebody","policies":[{"entries":[{"resource":"Topic:made","actions":["Create"],"decision":"Allow"}]}]}"#;
+    let grant = RemotingCommand::request(request_code::AUTH_UPDATE_ACL)
+        .with_ext("subject", "User:somebody")
+        .with_body(acl);
+    let granted = administrator.call(grant).await;
+    assert!(granted.is_success(), "{granted:?}");
+    assert!(somebody.call(accounts::create("made")).await.is_success());
+    let limited = accounts::create("made").with_ext("attributes", "+quota.connections=5");
+    let refused = somebody.call(limited.clone()).await;
+    assert_eq!(refused.code, response_code::NO_PERMISSION, "{refused:?}");
+    assert!(administrator.call(limited).await.is_success());
+
+    let port = follower.state.node.settings.raw.grpc_server_port;
+    let client = GrpcTestClient::connect(port, "client")
+        .await
+        .signed_as("somebody");
+    let (_reports, mut commands, _) = client.start(producer("own")).await;
+    let sent = client
+        .send("own", "plain", SystemProperties::default())
+        .await;
+    assert_eq!((sent.status.unwrap().code, sent.offset), (code::OK, 0));
+    let half = || SystemProperties {
+        message_type: message_type::TRANSACTION,
+        ..SystemProperties::default()
+    };
+    client.send("own", "asked", half()).await;
+    let asked = loop {
+        let command = commands.message().await.unwrap().unwrap();
+        if let Some(question) = command.recover_orphaned_transaction_command {
+            break question.transaction_id;
+        }
+    };
+    let committed = client.send("own", "committed", half()).await.transaction_id;
+    for transaction_id in [asked, committed] {
+        let request = EndTransactionRequest {
+            topic: Some(Resource::named("own")),
+            transaction_id,
+            resolution: resolution::COMMIT,
+            ..EndTransactionRequest::default()
+        };
+        let response: EndTransactionResponse = client.call("EndTransaction", request).await;
+        assert_eq!(response.status, Some(Status::ok()));
+    }
+    let got = client.receive(poll("G", "own")).await.unwrap();
+    let bodies: Vec<&[u8]> = got.iter().map(|message| &*message.body).collect();
+    assert_eq!(bodies, [&b"plain"[..], b"asked", b"committed"]);
+    for message in &got {
+        assert_eq!(attempt(message), 1);
+        assert_eq!(client.acknowledge("G", "own", message).await, code::OK);
+    }
+    assert_eq!(master.state.metadata.offsets.query("G", "own", 0), Some(3));
+    assert!(somebody.call(send("own")).await.is_success());
+    follower.shutdown().await;
+    master.shutdown().await;
+}
