@@ -48,9 +48,10 @@ pub(crate) struct BenchCompareArgs {
     /// In the row `first-second`, the first second is compared with this many seconds after it.
     #[arg(long, default_value_t = 60.0)]
     pub(super) minute: f64,
-    /// Number of kills and of leadership transfers in the row `failover`.
-    #[arg(long, default_value_t = 20)]
-    pub(super) kills: usize,
+    /// Changes of the master in the rows `failover`, `switchover` and `dledger-failover`. Each takes
+    /// 30 to 60 s.
+    #[arg(long, default_value_t = 10)]
+    pub(super) events: usize,
     /// A directory on a slow device, for the row `throttled`.
     #[arg(long)]
     pub(super) throttled_dir: Option<PathBuf>,
@@ -121,13 +122,19 @@ pub(super) enum BenchScenario {
     SyncMaster,
     /// A dledger group of three.
     Dledger,
-    /// How long a dledger group accepts no sends after its leader is killed, and during a
-    /// leadership transfer (`--kills` of each).
+    /// How long Java clients with default settings wait after kill -9 of their master, in controller
+    /// mode; compared with Apache 5.5.0.
     Failover,
+    /// The same when our master is stopped with SIGTERM.
+    Switchover,
+    /// The same after kill -9 in our dledger group.
+    DledgerFailover,
+    /// Sends to our pair in controller mode, compared with our pair with fixed roles.
+    FailoverThroughput,
     All,
 }
 
-const ALL: [BenchScenario; 26] = [
+const ALL: [BenchScenario; 29] = [
     BenchScenario::Send,
     BenchScenario::Open,
     BenchScenario::Transactions,
@@ -154,6 +161,9 @@ const ALL: [BenchScenario; 26] = [
     BenchScenario::SyncMaster,
     BenchScenario::Dledger,
     BenchScenario::Failover,
+    BenchScenario::Switchover,
+    BenchScenario::DledgerFailover,
+    BenchScenario::FailoverThroughput,
 ];
 
 /// The name in the marks of the summary.
@@ -183,7 +193,7 @@ pub(super) struct BenchContext<'a> {
     pub(super) dir: PathBuf,
     /// The part of the disk that must be free.
     least_free: f64,
-    cache: PathBuf,
+    pub(super) cache: PathBuf,
     /// How long upstream was warmed up for each load; this is printed with the table.
     warmed: RefCell<Vec<String>>,
 }
@@ -308,7 +318,7 @@ impl ComparedBenchMetric {
 
 pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
     ensure!((1..=50).contains(&args.pairs), "--pairs: 1 to 50");
-    ensure!((1..=1_000).contains(&args.kills), "--kills: 1 to 1,000");
+    ensure!((1..=1_000).contains(&args.events), "--events: 1 to 1,000");
     let rows: Vec<BenchScenario> = if args.rows.contains(&BenchScenario::All) {
         ALL.to_vec()
     } else {
@@ -401,7 +411,7 @@ pub(super) fn for_check<T>(
         loads: Vec::new(),
         backlog: 0,
         minute: 1.0,
-        kills: 0,
+        events: 0,
         throttled_dir: None,
         write: None,
         work_dir: args.work_dir.clone(),
@@ -464,7 +474,10 @@ impl BenchContext<'_> {
             BenchScenario::Cost => cost::measure(self),
             BenchScenario::SyncMaster => scenarios::sync_master(self),
             BenchScenario::Dledger => scenarios::dledger(self),
-            BenchScenario::Failover => failover::measure(self),
+            BenchScenario::Failover => failover::controller(self),
+            BenchScenario::Switchover => failover::switchover(self),
+            BenchScenario::DledgerFailover => failover::dledger(self),
+            BenchScenario::FailoverThroughput => failover::throughput(self),
             BenchScenario::All => bail!("`all` is not a row"),
         }
     }

@@ -1,228 +1,329 @@
-//! The row `failover`: how long a dledger group accepts no sends when its leader is killed, and
-//! when it transfers its leadership.
+//! The rows about failover: how long Apache's Java clients with default settings wait when their
+//! master is killed or stopped, and what elections cost while nothing fails.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use admin::AdminClient;
 use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
-use protocol::body::{DLedgerState, DLedgerStatus};
-use protocol::header::SendMessageRequestHeader;
-use protocol::{RemotingCommand, request_code, response_code};
-use remoting::{ClientConfig, RemotingClient};
-use tokio::task::JoinHandle;
+use rustix::process::Signal;
 
-use super::compare::{BenchContext, BenchResultRow, median};
-use super::scenarios::{ASYNC, SYNC};
+use super::compare::{BenchContext, BenchResultRow, ComparedBenchMetric, median};
+use super::scenarios::{ASYNC, make_topic, sends};
 use super::servers::{BenchCluster, BenchDeploymentMode, BrokerImplementation};
 
-const SENDERS: usize = 4;
-const BODY: &[u8] = &[b'x'; 1024];
-/// A send without a response after this time is tried at another broker.
-const SEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause of a sender that was refused.
-const RETRY_AFTER: Duration = Duration::from_millis(2);
-/// If the group accepts no sends for this long, or is not complete again, the measurement fails.
-const LIMIT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time with sends before a leader is taken away, and after it.
-const STEADY_PERIOD: Duration = Duration::from_millis(500);
+const TOPIC: &str = "failover";
+const QUEUES: u32 = 4;
+/// The default of the clients' `pollNameServerInterval`.
+const ROUTE_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for the clients to act on a new route.
+const ROUTE_SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Time from the end of a master's process to its next start.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// If the clients do not continue within this time, the measurement fails.
+const LIMIT: Duration = Duration::from_secs(180);
+/// A pair in sync mode whose master continues alone (`dataDurability: Preferred`).
+const SYNC_PAIR: BenchDeploymentMode = BenchDeploymentMode::Controller { sync: true };
 
-/// When sends were acknowledged; `.0` is the time at which each began.
-#[derive(Default)]
-struct FailoverBenchSenderState {
-    acknowledged: Mutex<Vec<(Instant, Instant)>>,
-    to: AtomicUsize,
-    stop: AtomicBool,
+/// A line that `java/DefaultClients.java` prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClientEvent {
+    Started,
+    Sent,
+    Failed,
+    Consumed { queue: u32 },
 }
 
-struct FailoverBenchSenders {
-    seen: Arc<FailoverBenchSenderState>,
-    tasks: Vec<JoinHandle<()>>,
-}
-
-impl FailoverBenchSenders {
-    fn start(brokers: &[SocketAddr]) -> Self {
-        let seen = Arc::<FailoverBenchSenderState>::default();
-        let brokers: Vec<String> = brokers.iter().map(ToString::to_string).collect();
-        let tasks = (0..SENDERS)
-            .map(|_| tokio::spawn(send_loop(brokers.clone(), Arc::clone(&seen))))
-            .collect();
-        Self { seen, tasks }
-    }
-
-    /// Time from `then` to the acknowledgement of the first send that began after it.
-    async fn first_after(&self, then: Instant) -> Result<Duration> {
-        loop {
-            let first = {
-                let acknowledged = self.seen.acknowledged.lock();
-                acknowledged
-                    .iter()
-                    .filter(|(begun, _)| *begun >= then)
-                    .map(|(_, ended)| *ended)
-                    .min()
-            };
-            if let Some(first) = first {
-                return Ok(first - then);
-            }
-            ensure!(then.elapsed() < LIMIT, "no send is taken any more");
-            tokio::time::sleep(RETRY_AFTER).await;
-        }
-    }
-
-    /// The longest time without an acknowledgement since then.
-    fn longest_gap(&self, since: Instant) -> Duration {
-        let mut ends: Vec<Instant> = self
-            .seen
-            .acknowledged
-            .lock()
-            .iter()
-            .map(|(_, ended)| *ended)
-            .filter(|ended| *ended >= since)
-            .collect();
-        ends.sort();
-        let last = ends.last().copied().unwrap_or_else(Instant::now);
-        ends.windows(2)
-            .map(|pair| pair[1] - pair[0])
-            .max()
-            .unwrap_or_else(|| last.elapsed())
-    }
-
-    async fn stop(self) -> Result<()> {
-        self.seen.stop.store(true, Ordering::Relaxed);
-        for task in self.tasks {
-            task.await.context("a sender ended")?;
-        }
-        Ok(())
-    }
-}
-
-fn message() -> RemotingCommand {
-    RemotingCommand::request(request_code::SEND_MESSAGE)
-        .with_header(&SendMessageRequestHeader {
-            producer_group: "bench".into(),
-            topic: "failover".into(),
-            default_topic: "TBW102".into(),
-            default_topic_queue_nums: 4,
-            queue_id: -1,
-            ..SendMessageRequestHeader::default()
+impl ClientEvent {
+    fn parse(line: &str) -> Option<Self> {
+        Some(match line {
+            "started" => Self::Started,
+            "sent" => Self::Sent,
+            "failed" => Self::Failed,
+            _ => Self::Consumed {
+                queue: line.strip_prefix("consumed ")?.parse().ok()?,
+            },
         })
-        .with_body(BODY.to_vec())
-}
-
-/// Sends one message after the other to any broker that accepts it.
-async fn send_loop(brokers: Vec<String>, seen: Arc<FailoverBenchSenderState>) {
-    let client = RemotingClient::new(ClientConfig::default());
-    while !seen.stop.load(Ordering::Relaxed) {
-        let to = seen.to.load(Ordering::Relaxed);
-        let begun = Instant::now();
-        let response = client.invoke(&brokers[to], message(), SEND_TIMEOUT).await;
-        if response.is_ok_and(|a| a.code == response_code::SUCCESS) {
-            seen.acknowledged.lock().push((begun, Instant::now()));
-            continue;
-        }
-        let next = (to + 1) % brokers.len();
-        // This has no effect if another sender has already switched to the next broker.
-        let _ = seen
-            .to
-            .compare_exchange(to, next, Ordering::Relaxed, Ordering::Relaxed);
-        tokio::time::sleep(RETRY_AFTER).await;
     }
-    client.shutdown().await;
+
+    fn of_all_queues() -> impl Iterator<Item = Self> {
+        (0..QUEUES).map(|queue| Self::Consumed { queue })
+    }
 }
 
-/// Waits until all members follow the leader and have everything. Returns the leader.
-async fn wait_for_stable_leader(admin: &AdminClient, brokers: &[SocketAddr]) -> Result<usize> {
-    let level = |s: &DLedgerStatus| {
-        s.state == DLedgerState::Leader
-            && s.members.len() == brokers.len()
-            && s.members.iter().all(|m| m.recently_active && m.sure)
-    };
-    let end = Instant::now() + LIMIT;
-    loop {
-        for (at, broker) in brokers.iter().enumerate() {
-            let status = admin.dledger_status(&broker.to_string()).await;
-            if status.is_ok_and(|s| level(&s)) {
-                return Ok(at);
+/// The process with the producer and the consumer.
+struct JavaClients {
+    process: Child,
+    lines: Receiver<(Instant, ClientEvent)>,
+    history: Vec<(Instant, ClientEvent)>,
+}
+
+impl JavaClients {
+    fn start(bench: &BenchContext<'_>, servers: &BenchCluster) -> Result<Self> {
+        let mut command = servers.default_clients(&bench.cache)?;
+        let mut process = command.arg(TOPIC).stdout(Stdio::piped()).spawn()?;
+        let output = process.stdout.take().context("the clients' output")?;
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || {
+            let lines = BufReader::new(output).lines().map_while(Result::ok);
+            lines
+                .filter_map(|line| ClientEvent::parse(&line))
+                .try_for_each(|event| sender.send((Instant::now(), event)))
+        });
+        Ok(Self {
+            process,
+            lines,
+            history: Vec::new(),
+        })
+    }
+
+    /// Waits until each of these has happened after `since`. Returns the time of the last one.
+    fn wait_for(&mut self, mut missing: Vec<ClientEvent>, since: Instant) -> Result<Instant> {
+        loop {
+            let left = (since + LIMIT).saturating_duration_since(Instant::now());
+            let (time, event) = self
+                .lines
+                .recv_timeout(left)
+                .with_context(|| format!("the clients do not report {missing:?}"))?;
+            ensure!(
+                time < since + LIMIT,
+                "the clients do not report {missing:?}"
+            );
+            self.history.push((time, event));
+            missing.retain(|awaited| time < since || *awaited != event);
+            if missing.is_empty() {
+                return Ok(time);
             }
         }
-        ensure!(Instant::now() < end, "the group does not come together");
-        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    /// Waits until the clients have polled their route again, and send and consume with it.
+    /// `started` is the time of their first poll.
+    fn wait_for_next_route(&mut self, started: Instant) -> Result<()> {
+        let polled = next_time(started, Instant::now()) + ROUTE_SETTLE_TIME;
+        let all = ClientEvent::of_all_queues().chain([ClientEvent::Sent]);
+        self.wait_for(all.collect(), polled).map(drop)
     }
 }
 
-pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+impl Drop for JavaClients {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// The first time after `now` that is a whole number of route polls behind `first`.
+fn next_time(first: Instant, now: Instant) -> Instant {
+    let mut time = first;
+    while time < now {
+        time += ROUTE_POLL_INTERVAL;
+    }
+    time
+}
+
+/// What the clients noticed of one change of the master.
+#[derive(Debug, PartialEq)]
+struct ClientGaps {
+    /// The longest time without an acknowledged send, in seconds.
+    producer: f64,
+    /// The longest time without a message of one of the queues, in seconds.
+    consumer: f64,
+    failed_sends: usize,
+}
+
+impl ClientGaps {
+    /// Of the gaps that end after `since`.
+    fn of(history: &[(Instant, ClientEvent)], since: Instant) -> Self {
+        let times = |kind: ClientEvent| {
+            let of_kind = history.iter().filter(move |(_, event)| *event == kind);
+            of_kind.map(|(time, _)| *time)
+        };
+        let longest_gap = |kind| {
+            let gaps = times(kind).zip(times(kind).skip(1));
+            let gaps = gaps.filter(|(_, end)| *end >= since);
+            longest(gaps.map(|(begin, end)| (end - begin).as_secs_f64()))
+        };
+        Self {
+            producer: longest_gap(ClientEvent::Sent),
+            consumer: longest(ClientEvent::of_all_queues().map(longest_gap)),
+            failed_sends: times(ClientEvent::Failed).filter(|t| *t >= since).count(),
+        }
+    }
+}
+
+fn longest(seconds: impl Iterator<Item = f64>) -> f64 {
+    seconds.fold(0.0, f64::max)
+}
+
+/// The gaps of all events of one side, in seconds.
+struct FailoverResult {
+    producer_median: f64,
+    producer_longest: f64,
+    consumer_median: f64,
+    consumer_longest: f64,
+    failed_sends: f64,
+}
+
+/// Sends this signal to one master after the other, and starts each again.
+fn change_masters(
+    bench: &BenchContext<'_>,
+    side: BrokerImplementation,
+    mode: BenchDeploymentMode,
+    signal: Signal,
+) -> Result<FailoverResult> {
+    let mut servers = bench.start(side, mode, ASYNC)?;
+    make_topic(&servers, TOPIC, QUEUES)?;
+    let launched = Instant::now();
+    let mut clients = JavaClients::start(bench, &servers)?;
+    let started = clients.wait_for(vec![ClientEvent::Started], launched)?;
+    clients.wait_for_next_route(started)?;
+    let count = u32::try_from(bench.args.events)?;
+    let mut all = Vec::new();
+    for n in 0..count {
+        // The gap may depend on the time until the next poll, so events are spread evenly.
+        let phase = ROUTE_POLL_INTERVAL * (2 * n + 1) / (2 * count);
+        let now = Instant::now();
+        thread::sleep(next_time(started + phase, now) - now);
+        let epoch = servers.wait_for_election(0)?;
+        let since = Instant::now();
+        servers.restart_master(signal, RESTART_DELAY)?;
+        servers.wait_for_election(epoch + 1)?;
+        clients.wait_for_next_route(started)?;
+        let gaps = ClientGaps::of(&clients.history, since);
+        eprintln!(
+            "{side:?}, event {} of {count}: producer {:.2} s, consumer {:.2} s, {} failed sends",
+            n + 1,
+            gaps.producer,
+            gaps.consumer,
+            gaps.failed_sends
+        );
+        all.push(gaps);
+    }
+    let producer = || all.iter().map(|gaps| gaps.producer);
+    let consumer = || all.iter().map(|gaps| gaps.consumer);
+    Ok(FailoverResult {
+        producer_median: median(producer()),
+        producer_longest: longest(producer()),
+        consumer_median: median(consumer()),
+        consumer_longest: longest(consumer()),
+        failed_sends: all.iter().map(|gaps| gaps.failed_sends as f64).sum(),
+    })
+}
+
+/// The lines about `kill -9`, with Apache's figures if there are any.
+fn kill_rows(
+    events: usize,
+    ours: &FailoverResult,
+    apache: Option<&FailoverResult>,
+) -> Vec<BenchResultRow> {
+    let row = |what: &str, value: fn(&FailoverResult) -> f64, bar: Option<f64>| {
+        let what = format!("kill -9: {what} of {events}");
+        let row = match bar {
+            Some(bar) => BenchResultRow::at_most(what, value(ours), "s", bar),
+            None => BenchResultRow::reported(what, value(ours), "s"),
+        };
+        match apache {
+            Some(apache) => row.upstream(value(apache), "s", value(apache) / value(ours)),
+            None => row,
+        }
+    };
+    let mut producer_median = row("producer's gap, median", |r| r.producer_median, None);
+    if let Some(apache) = apache {
+        producer_median.bar = "≥ 5×".to_owned();
+        producer_median.met = Some(ours.producer_median * 5.0 <= apache.producer_median);
+    }
+    vec![
+        producer_median,
+        row("producer's gap, longest", |r| r.producer_longest, Some(3.5)),
+        row("consumer's gap, median", |r| r.consumer_median, None),
+        row("consumer's gap, longest", |r| r.consumer_longest, Some(5.0)),
+    ]
+}
+
+pub(super) fn controller(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let measure = |side| change_masters(bench, side, SYNC_PAIR, Signal::KILL);
+    let ours = measure(BrokerImplementation::Ours)?;
+    let apache = measure(BrokerImplementation::Original)?;
+    Ok(kill_rows(bench.args.events, &ours, Some(&apache)))
+}
+
+pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let mode = BenchDeploymentMode::Dledger;
+    let ours = change_masters(bench, BrokerImplementation::Ours, mode, Signal::KILL)?;
+    Ok(kill_rows(bench.args.events, &ours, None))
+}
+
+pub(super) fn switchover(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
+    let ours = change_masters(bench, BrokerImplementation::Ours, SYNC_PAIR, Signal::TERM)?;
+    let what = |what: &str| format!("SIGTERM: {what} of {}", bench.args.events);
+    Ok(vec![
+        BenchResultRow::at_most(what("failed sends, sum"), ours.failed_sends, "sends", 0.0),
+        BenchResultRow::reported(what("producer's gap, median"), ours.producer_median, "s"),
+        BenchResultRow::reported(what("producer's gap, longest"), ours.producer_longest, "s"),
+        BenchResultRow::reported(what("consumer's gap, median"), ours.consumer_median, "s"),
+        BenchResultRow::at_most(
+            what("consumer's gap, longest"),
+            ours.consumer_longest,
+            "s",
+            2.0,
+        ),
+    ])
+}
+
+pub(super) fn throughput(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let mut lines = Vec::new();
-    for (flush, name) in [(ASYNC, "ASYNC_FLUSH"), (SYNC, "SYNC_FLUSH")] {
-        let mut group = bench.start(
-            BrokerImplementation::Ours,
-            BenchDeploymentMode::Dledger,
-            flush,
-        )?;
-        let (killed, handed) = runtime.block_on(measure_downtimes(&mut group, bench.args.kills))?;
-        let longest = |of: &[f64]| of.iter().copied().fold(0.0, f64::max);
-        let count = bench.args.kills;
-        lines.extend([
-            BenchResultRow::at_most(
-                format!(
-                    "{name}: kill -9 of the leader to the first accepted send, median of {count}"
-                ),
-                median(killed.iter().copied()),
-                "ms",
-                1_500.0,
-            ),
-            BenchResultRow::at_most("the longest of them", longest(&killed), "ms", 3_000.0),
-            BenchResultRow::at_most(
-                format!(
-                    "{name}: longest gap in sends during a leadership transfer, longest of {count}"
-                ),
-                longest(&handed),
-                "ms",
-                200.0,
-            ),
-            BenchResultRow::reported("their median", median(handed.iter().copied()), "ms"),
-        ]);
+    for (sync, name) in [(true, "sync"), (false, "async")] {
+        let mode = BenchDeploymentMode::Slave { sync };
+        let fixed = bench.start(BrokerImplementation::Baseline, mode, ASYNC)?;
+        // A sync master must not become faster by dropping its slave.
+        let keys = format!("{ASYNC}minInSyncReplicas={}\n", 1 + u8::from(sync));
+        let mode = BenchDeploymentMode::Controller { sync };
+        let mut elected = bench.start(BrokerImplementation::Ours, mode, &keys)?;
+        let epoch = elected.wait_for_election(0)?;
+        for (connections, window) in [(64, 1), (16, 32)] {
+            lines.extend(bench.pairs(
+                &format!("{name} pair, failover against fixed roles {connections}x{window}"),
+                [&fixed, &elected],
+                &|servers| sends(servers, connections, window),
+                &[ComparedBenchMetric::tps(0.97)],
+            )?);
+        }
+        ensure!(
+            elected.wait_for_election(0)? == epoch,
+            "the master changed under load"
+        );
     }
     Ok(lines)
 }
 
-/// Milliseconds without accepted sends: after each kill, and during each leadership transfer.
-async fn measure_downtimes(group: &mut BenchCluster, count: usize) -> Result<(Vec<f64>, Vec<f64>)> {
-    let ms = |d: Duration| d.as_secs_f64() * 1_000.0;
-    let brokers = group.brokers();
-    let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
-    let (mut killed, mut handed) = (Vec::new(), Vec::new());
-    for n in 1..=count {
-        let leader = wait_for_stable_leader(&admin, &brokers).await?;
-        let senders = FailoverBenchSenders::start(&brokers);
-        senders.first_after(Instant::now()).await?;
-        tokio::time::sleep(STEADY_PERIOD).await;
-        let since = Instant::now();
-        admin
-            .dledger_transfer_leadership(&brokers[leader].to_string(), None)
-            .await
-            .context("handing over")?;
-        tokio::time::sleep(STEADY_PERIOD).await;
-        senders.first_after(Instant::now()).await?;
-        handed.push(ms(senders.longest_gap(since)));
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-        let leader = wait_for_stable_leader(&admin, &brokers).await?;
-        group.kill_at(leader)?;
-        let died = Instant::now();
-        killed.push(ms(senders.first_after(died).await?));
-        senders.stop().await?;
-        group.restart_at(leader)?;
-        eprintln!(
-            "failover {n}: {:.0} ms after the kill, {:.0} ms during the transfer",
-            killed[n - 1],
-            handed[n - 1]
-        );
+    #[test]
+    fn one_waiting_queue_is_a_gap_and_earlier_gaps_are_not() {
+        let begin = Instant::now();
+        let at = |second| begin + Duration::from_secs(second);
+        let history = [
+            (0, "sent"),
+            (1, "failed"),
+            (20, "sent"),
+            (20, "consumed 0"),
+            (20, "consumed 1"),
+            (22, "failed"),
+            (23, "sent"),
+            (24, "consumed 0"),
+            (27, "consumed 1"),
+        ]
+        .map(|(second, line)| (at(second), ClientEvent::parse(line).unwrap()));
+        let expected = ClientGaps {
+            producer: 3.0,
+            consumer: 7.0,
+            failed_sends: 1,
+        };
+        assert_eq!(ClientGaps::of(&history, at(21)), expected);
     }
-    Ok((killed, handed))
 }

@@ -25,7 +25,7 @@ pub(super) const SYNC: &str = "flushDiskType=SYNC_FLUSH\n";
 const STARTS: usize = 5;
 pub(super) const MIB: f64 = 1048576.0;
 
-fn sends(servers: &BenchCluster, connections: usize, window: usize) -> BenchWorkload {
+pub(super) fn sends(servers: &BenchCluster, connections: usize, window: usize) -> BenchWorkload {
     BenchWorkload {
         broker_pids: servers.broker_pids(),
         ..BenchWorkload::sends(servers.broker, connections, window)

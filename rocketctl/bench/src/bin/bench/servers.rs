@@ -1,5 +1,5 @@
 //! Starts the servers of a comparison: upstream from Maven Central, or ours. There can be a single
-//! broker, a master with a slave, or a dledger group.
+//! broker, a master with a slave, a pair in controller mode, or a dledger group.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -9,24 +9,40 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use admin::AdminClient;
 use anyhow::{Context, Result, bail, ensure};
 use bench::load;
+use protocol::body::DLedgerState;
+use protocol::{RemotingCommand, request_code};
+use remoting::RemotingClient;
 use rustix::process::{Pid, Signal, kill_process};
 
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The poms with upstream's servers. They are part of the program, so that the command also works
 /// outside a checkout.
 const POM: &str = include_str!("../../../java/pom.xml");
 const PROXY_POM: &str = include_str!("../../../java/proxy.xml");
-/// Number of brokers in a dledger group.
+const DEFAULT_CLIENTS: &str = include_str!("../../../java/DefaultClients.java");
+/// The version in [`POM`], and the one that is compared in controller mode.
+const VERSION: &str = "4.9.7";
+const CONTROLLER_VERSION: &str = "5.5.0";
+/// Limit for an election, and for the return of all members after it.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(180);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Distance between the ports of two name servers of one side.
+const NAME_SERVER_STEP: u16 = 10;
+/// Distance from a name server's port to that of its controller.
+const CONTROLLER_PORT: u16 = 2;
+/// Number of brokers in a dledger group, and of name servers with a controller.
 const MEMBERS: usize = 3;
 /// Distance between the ports of two brokers of one side.
 const PORT_STEP: u16 = 100;
 /// Distance from a broker's port to the port of its dledger member.
 const GROUP_PORT: u16 = 30;
-/// Upstream's main class.
+/// Upstream's main classes.
+const NAME_SERVER_CLASS: &str = "org.apache.rocketmq.namesrv.NamesrvStartup";
 const BROKER_CLASS: &str = "org.apache.rocketmq.broker.BrokerStartup";
 /// The encryption that Netty 4.1.65 of upstream 4.9.7 can use instead of Java's.
 const OPENSSL: &str = "io.netty:netty-tcnative-boringssl-static:2.0.39.Final";
@@ -77,6 +93,11 @@ pub(super) enum BenchDeploymentMode {
     },
     /// A dledger group of three.
     Dledger,
+    /// Two brokers whose master is elected by three name servers. With `sync`, sends wait for the
+    /// slave.
+    Controller {
+        sync: bool,
+    },
 }
 
 impl BenchDeploymentMode {
@@ -84,16 +105,35 @@ impl BenchDeploymentMode {
         match self {
             Self::Alone | Self::Grpc | Self::Tls => 1,
             Self::Masters(brokers) => brokers,
-            Self::Slave { .. } => 2,
+            Self::Slave { .. } | Self::Controller { .. } => 2,
             Self::Dledger => MEMBERS,
         }
     }
+
+    fn has_controller(self) -> bool {
+        matches!(self, Self::Controller { .. })
+    }
+
+    fn name_server_ports(self, side: BrokerImplementation) -> impl Iterator<Item = u16> {
+        let count = if self.has_controller() { MEMBERS } else { 1 };
+        (0..count as u16).map(move |n| side.ports().1 + NAME_SERVER_STEP * n)
+    }
+
+    /// The addresses of the name servers, with this distance added to their ports.
+    fn name_servers(self, side: BrokerImplementation, distance: u16) -> Vec<String> {
+        self.name_server_ports(side)
+            .map(|port| format!("127.0.0.1:{}", port + distance))
+            .collect()
+    }
 }
 
-/// A name server and the brokers of one side.
+/// The name servers and brokers of one side.
 pub(super) struct BenchCluster {
-    name_server: Child,
+    name_servers: Vec<Child>,
     brokers: Vec<Child>,
+    /// What has started each broker.
+    commands: Vec<Command>,
+    mode: BenchDeploymentMode,
     dir: PathBuf,
     pub(super) side: BrokerImplementation,
     /// The broker that accepts sends.
@@ -155,10 +195,13 @@ impl BenchCluster {
     }
 
     /// Pauses or continues all processes, so that the side that is not measured uses no CPU but
-    /// stays warm.
+    /// stays warm. In controller mode they keep running, because a pause would cause an election.
     pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
+        if self.mode.has_controller() {
+            return Ok(());
+        }
         let signal = if frozen { Signal::STOP } else { Signal::CONT };
-        for child in self.brokers.iter().chain([&self.name_server]) {
+        for child in self.brokers.iter().chain(&self.name_servers) {
             signal_to(child, signal)?;
         }
         Ok(())
@@ -179,12 +222,7 @@ impl BenchCluster {
 
     /// Kills the broker that accepts sends with SIGKILL.
     pub(super) fn kill(&mut self) -> Result<()> {
-        self.kill_at(self.at)
-    }
-
-    /// Kills this broker with SIGKILL.
-    pub(super) fn kill_at(&mut self, at: usize) -> Result<()> {
-        let broker = &mut self.brokers[at];
+        let broker = &mut self.brokers[self.at];
         broker.kill()?;
         broker.wait()?;
         Ok(())
@@ -192,11 +230,7 @@ impl BenchCluster {
 
     /// Restarts our killed broker on the same store. Returns the time to its registration.
     pub(super) fn restart(&mut self) -> Result<Duration> {
-        self.restart_at(self.at)
-    }
-
-    /// The same for this broker.
-    pub(super) fn restart_at(&mut self, at: usize) -> Result<Duration> {
+        let at = self.at;
         let dir = self.dir.join(format!("b{at}"));
         fs::remove_file(dir.join("log"))?;
         let began = Instant::now();
@@ -205,17 +239,100 @@ impl BenchCluster {
         self.brokers[at] = start_broker(&mut broker, &dir, &|log| registered(log, self.side, at))?;
         Ok(began.elapsed())
     }
+
+    /// Ends the master with this signal, and starts its process again after `delay`. Does not wait
+    /// until it serves.
+    pub(super) fn restart_master(&mut self, signal: Signal, delay: Duration) -> Result<()> {
+        let master = &mut self.brokers[self.at];
+        signal_to(master, signal)?;
+        reap(master, Instant::now() + STOP_TIMEOUT);
+        std::thread::sleep(delay);
+        // Its output continues in the same file.
+        *master = self.commands[self.at].spawn()?;
+        Ok(())
+    }
+
+    /// Waits until a master of at least this epoch or term has all other members in sync, and makes
+    /// it the broker that accepts sends. Returns its epoch. Sends cannot find it, because the other
+    /// members of our groups forward them.
+    pub(super) fn wait_for_election(&mut self, least_epoch: u64) -> Result<u64> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let (at, epoch) = runtime.block_on(async {
+            let admin = AdminClient::new(RemotingClient::default(), "");
+            let end = Instant::now() + ELECTION_TIMEOUT;
+            while Instant::now() < end {
+                let master = if self.mode.has_controller() {
+                    self.complete_controller_master(&admin).await
+                } else {
+                    self.complete_dledger_leader(&admin).await
+                };
+                if let Some(master) = master.filter(|(_, epoch)| *epoch >= least_epoch) {
+                    return Ok(master);
+                }
+                tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
+            }
+            bail!("the group has no master with all members in sync after {ELECTION_TIMEOUT:?}")
+        })?;
+        (self.at, self.broker) = (at, self.brokers()[at]);
+        Ok(epoch)
+    }
+
+    /// Number and epoch of the master, if all members are in sync.
+    async fn complete_controller_master(&self, admin: &AdminClient) -> Option<(usize, u64)> {
+        for controller in self.mode.name_servers(self.side, CONTROLLER_PORT) {
+            let request = RemotingCommand::request(request_code::CONTROLLER_GET_REPLICA_INFO)
+                .with_ext("brokerName", "bench");
+            // Only the leader of the controllers answers.
+            let Ok(response) = admin.call(&controller, request).await else {
+                continue;
+            };
+            let body: serde_json::Value = serde_json::from_slice(&response.body).ok()?;
+            let master: SocketAddr = response.ext("masterAddress")?.parse().ok()?;
+            let at = self.brokers().iter().position(|broker| *broker == master)?;
+            let epoch = response.ext("masterEpoch")?.parse().ok()?;
+            let is_complete = body["syncStateSet"].as_array()?.len() == self.brokers.len();
+            return is_complete.then_some((at, epoch));
+        }
+        None
+    }
+
+    /// The same for our dledger group.
+    async fn complete_dledger_leader(&self, admin: &AdminClient) -> Option<(usize, u64)> {
+        for (at, broker) in self.brokers().iter().enumerate() {
+            if let Ok(status) = admin.dledger_status(&broker.to_string()).await
+                && status.state == DLedgerState::Leader
+                && status.members.len() == MEMBERS
+                && status.members.iter().all(|m| m.recently_active && m.sure)
+            {
+                return Some((at, status.term.unsigned_abs()));
+            }
+        }
+        None
+    }
+
+    /// The command for `java/DefaultClients.java` with these name servers, and with the client
+    /// library of [`CONTROLLER_VERSION`].
+    pub(super) fn default_clients(&self, cache: &Path) -> Result<Command> {
+        let source = self.dir.join("DefaultClients.java");
+        fs::write(&source, DEFAULT_CLIENTS)?;
+        let (jars, home) = (controller_jars(cache)?, self.dir.join("clients"));
+        let mut command = java(&jars, &home, "256m", None, &source.to_string_lossy())?;
+        command.arg(self.mode.name_servers(self.side, 0).join(";"));
+        Ok(command)
+    }
 }
 
 impl Drop for BenchCluster {
     fn drop(&mut self) {
-        let all = || self.brokers.iter().rev().chain([&self.name_server]);
+        let all = || self.brokers.iter().rev().chain(&self.name_servers);
         for child in all() {
             let _ = signal_to(child, Signal::CONT);
             let _ = signal_to(child, Signal::TERM);
         }
         let end = Instant::now() + STOP_TIMEOUT;
-        for child in self.brokers.iter_mut().chain([&mut self.name_server]) {
+        for child in self.brokers.iter_mut().chain(&mut self.name_servers) {
             reap(child, end);
         }
         // Otherwise the stores would fill the disk.
@@ -292,7 +409,8 @@ fn broker_conf(
     extra: &str,
 ) -> String {
     let (store, tls) = (home.join("store"), home.join(TLS_FILE));
-    let (first, name_server) = side.ports();
+    let first = side.ports().0;
+    let name_servers = mode.name_servers(side, 0).join(";");
     let port_of = |n: usize| first + PORT_STEP * n as u16;
     let port = port_of(n);
     let name = match mode {
@@ -300,7 +418,7 @@ fn broker_conf(
         _ => "bench".to_owned(),
     };
     let mut conf = format!(
-        "brokerClusterName=bench\nbrokerName={name}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={port}\nhaListenPort={}\nnamesrvAddr=127.0.0.1:{name_server}\nstorePathRootDir={}\nautoCreateTopicEnable=true\n",
+        "brokerClusterName=bench\nbrokerName={name}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={port}\nhaListenPort={}\nnamesrvAddr={name_servers}\nstorePathRootDir={}\nautoCreateTopicEnable=true\n",
         port + 1,
         store.display()
     );
@@ -313,6 +431,7 @@ fn broker_conf(
     let (id, role) = match (mode, n) {
         (BenchDeploymentMode::Slave { .. }, 1) => (1, "SLAVE"),
         (BenchDeploymentMode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
+        (BenchDeploymentMode::Controller { .. }, _) => (-1, "SLAVE"),
         _ => (0, "ASYNC_MASTER"),
     };
     conf += &format!("brokerId={id}\nbrokerRole={role}\n");
@@ -328,7 +447,42 @@ fn broker_conf(
             peers.join(";")
         );
     }
+    if let BenchDeploymentMode::Controller { sync } = mode {
+        conf += &format!(
+            "enableControllerMode=true\ncontrollerAddr={}\nbrokerIP2=127.0.0.1\ntotalReplicas={}\nallAckInSyncStateSet={sync}\n",
+            mode.name_servers(side, CONTROLLER_PORT).join(";"),
+            mode.brokers()
+        );
+    }
     conf + extra
+}
+
+fn name_server_conf(
+    side: BrokerImplementation,
+    mode: BenchDeploymentMode,
+    (n, port): (usize, u16),
+    home: &Path,
+) -> String {
+    let mut conf = format!("listenPort={port}\n");
+    if side != BrokerImplementation::Original {
+        conf += &format!(
+            "bindAddress=127.0.0.1\nhttpPort=0\nkvConfigPath={}\n",
+            home.join("kv.json").display()
+        );
+    }
+    if mode.has_controller() {
+        let peers = mode.name_servers(side, CONTROLLER_PORT).into_iter();
+        let peers: Vec<String> = (0..)
+            .zip(peers)
+            .map(|(k, at)| format!("n{k}-{at}"))
+            .collect();
+        conf += &format!(
+            "enableControllerInNamesrv=true\ncontrollerDLegerGroup=bench\ncontrollerDLegerSelfId=n{n}\ncontrollerDLegerPeers={}\ncontrollerStorePath={}\n",
+            peers.join(";"),
+            home.join("controller").display()
+        );
+    }
+    conf
 }
 
 /// The command for one of our programs, from ROCKETCLUSTER_BIN or from the directory of this
@@ -356,7 +510,7 @@ fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
         && ready(side.ports().0 + PORT_STEP * n as u16 + HTTP_PORT)
 }
 
-/// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a
+/// Starts the name servers and brokers of one side, and returns when they accept sends. Each has a
 /// directory of its own in `dir`, which is deleted at the end. `wrap` is put before our broker's
 /// command line.
 pub(super) fn start(
@@ -382,7 +536,10 @@ pub(super) fn start_under(
         BrokerImplementation::Original if mode == BenchDeploymentMode::Grpc => {
             upstream_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
         }
-        BrokerImplementation::Original => upstream_jars(&cache.join("original-4.9.7"), POM)?,
+        BrokerImplementation::Original if mode.has_controller() => controller_jars(cache)?,
+        BrokerImplementation::Original => {
+            upstream_jars(&cache.join(format!("original-{VERSION}")), POM)?
+        }
         _ => PathBuf::new(),
     };
     let dir_of = |what: &str| -> Result<PathBuf> {
@@ -395,37 +552,27 @@ pub(super) fn start_under(
         _ => rocketcluster_command(name),
     };
 
-    let home = dir_of("namesrv")?;
-    let mut conf = format!("listenPort={name_server_port}\n");
-    if side != BrokerImplementation::Original {
-        conf += &format!(
-            "bindAddress=127.0.0.1\nhttpPort=0\nkvConfigPath={}\n",
-            home.join("kv.json").display()
-        );
-    }
-    fs::write(home.join("conf"), conf)?;
-    let log = home.join("log");
-    let mut name_server = command(
-        "mqnamesrv",
-        "256m",
-        "org.apache.rocketmq.namesrv.NamesrvStartup",
-        &home,
-    )?;
-    let mut name_server = spawn(name_server.arg("-c").arg(home.join("conf")), &log)?;
-    let waited = wait_for(&mut name_server, &log, || {
-        listens(([127, 0, 0, 1], name_server_port).into())
-    });
     // From here on, an error ends the processes that were started.
     let mut servers = BenchCluster {
-        name_server,
+        name_servers: Vec::new(),
         brokers: Vec::new(),
+        commands: Vec::new(),
+        mode,
         dir: dir.to_owned(),
         side,
         broker: ([127, 0, 0, 1], first).into(),
         at: 0,
         started_in: Duration::ZERO,
     };
-    waited?;
+    for (n, port) in mode.name_server_ports(side).enumerate() {
+        let home = dir_of(&format!("namesrv{n}"))?;
+        let conf = home.join("conf");
+        fs::write(&conf, name_server_conf(side, mode, (n, port), &home))?;
+        let mut name_server = command("mqnamesrv", "256m", NAME_SERVER_CLASS, &home)?;
+        let up = |_: &Path| listens(([127, 0, 0, 1], port).into());
+        let started = start_with(name_server.arg("-c").arg(conf), &home.join("log"), &up)?;
+        servers.name_servers.push(started);
+    }
     for n in 0..mode.brokers() {
         let home = dir_of(&format!("b{n}"))?;
         fs::write(home.join("conf"), broker_conf(side, mode, n, &home, extra))?;
@@ -464,19 +611,22 @@ pub(super) fn start_under(
                 listens(([127, 0, 0, 1], port).into())
                     && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
             }
-            // A dledger member alone never registers as master, so only its port is checked.
-            (BrokerImplementation::Original, _) | (_, BenchDeploymentMode::Dledger) => {
+            // A member alone is never elected, so only its port is checked.
+            (BrokerImplementation::Original, _)
+            | (_, BenchDeploymentMode::Dledger | BenchDeploymentMode::Controller { .. }) => {
                 listens(([127, 0, 0, 1], port).into())
             }
             _ => registered(log, side, n),
         };
         servers.brokers.push(start_broker(&mut broker, &home, &up)?);
         servers.started_in = began.elapsed();
+        servers.commands.push(broker);
     }
-    if matches!(
-        mode,
-        BenchDeploymentMode::Slave { .. } | BenchDeploymentMode::Dledger
-    ) {
+    let is_dledger = mode == BenchDeploymentMode::Dledger;
+    if mode.has_controller() || (is_dledger && side != BrokerImplementation::Original) {
+        servers.wait_for_election(0)?;
+    }
+    if mode.has_controller() || is_dledger || matches!(mode, BenchDeploymentMode::Slave { .. }) {
         servers.find_master(mode)?;
     }
     Ok(servers)
@@ -503,15 +653,14 @@ impl BenchCluster {
     /// Waits until one of the brokers accepts sends, answers all with success, and has its copies
     /// in sync.
     fn find_master(&mut self, mode: BenchDeploymentMode) -> Result<()> {
-        let first = self.broker.port();
+        let first = self.side.ports().0;
         let end = Instant::now() + START_TIMEOUT;
-        let candidates = if mode == BenchDeploymentMode::Dledger {
-            MEMBERS
-        } else {
-            1
+        let candidates = match (self.side, mode) {
+            (BrokerImplementation::Original, BenchDeploymentMode::Dledger) => 0..MEMBERS,
+            _ => self.at..self.at + 1,
         };
         loop {
-            for n in 0..candidates {
+            for n in candidates.clone() {
                 self.broker.set_port(first + PORT_STEP * n as u16);
                 if load::accepts_sends(self.broker)
                     && (0..self.brokers.len()).all(|n| self.has_records(n, mode))
@@ -642,6 +791,11 @@ fn upstream_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
     )?;
     fs::write(jars.join("done"), "")?;
     Ok(jars)
+}
+
+fn controller_jars(cache: &Path) -> Result<PathBuf> {
+    let jars = cache.join(format!("original-{CONTROLLER_VERSION}"));
+    upstream_jars(&jars, &POM.replace(VERSION, CONTROLLER_VERSION))
 }
 
 fn maven(command: &mut Command) -> Result<()> {
