@@ -18,6 +18,7 @@ use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use futures::FutureExt as _;
 use protocol::body::{HeartbeatData, ProducerData};
 use protocol::{RemotingCommand, request_code, response_code};
+use remoting::server::RemotingRequestView;
 use remoting::{Connection, RemotingClient};
 use tokio_util::sync::CancellationToken;
 
@@ -210,9 +211,21 @@ impl RequestForwarder {
             self.close();
         }
         if let Some(connection) = self.link.as_ref().and_then(|link| link.connection())
-            && let Some(heartbeat) = producer_heartbeat(broker, client.id())
+            && let Some(heartbeat) = link_heartbeat(broker, client.id())
         {
             connection.oneway(heartbeat);
+        }
+    }
+
+    /// Passes on UNREGISTER_CLIENT, if the link has registered the client at the master.
+    pub(crate) fn unregister(
+        &self,
+        broker: &Arc<BrokerState>,
+        principal: &Principal,
+        request: &RemotingRequestView<'_>,
+    ) {
+        if let Some(link) = &self.link {
+            tokio::spawn(link.send(broker, principal, request.to_command()));
         }
     }
 
@@ -255,13 +268,18 @@ fn unavailable(why: &str) -> RequestError {
 }
 
 /// The heartbeat with which the master can ask this client for transactions and bring it replies.
-/// Consumers need none, because they send their heartbeats to all members.
-fn producer_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> {
-    let (info, groups) = broker.clients.producers.of_connection(client)?;
+/// Consumers send their own to all members, unless a lent address has led them here instead.
+fn link_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> {
+    let consumers = broker.clients.consumers.of_second_connection(client);
+    let (info, groups) = match broker.clients.producers.of_connection(client) {
+        Some(producers) => producers,
+        None => (consumers.first()?.0.clone(), Vec::new()),
+    };
     let producer = |group_name| ProducerData { group_name };
     let heartbeat = HeartbeatData {
         client_id: info.client_id.to_string(),
         producer_data_set: groups.into_iter().map(producer).collect(),
+        consumer_data_set: consumers.into_iter().map(|(_, data)| data).collect(),
         ..HeartbeatData::default()
     };
     let request = RemotingCommand {
@@ -307,7 +325,7 @@ impl MasterLink {
             handler(master, request);
             None
         });
-        let (opening, heartbeat) = (Arc::clone(&link), producer_heartbeat(broker, client.id()));
+        let (opening, heartbeat) = (Arc::clone(&link), link_heartbeat(broker, client.id()));
         tokio::spawn(async move {
             let connected = opening.client.connection(&opening.address).await;
             let connection = connected

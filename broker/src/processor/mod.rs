@@ -240,8 +240,12 @@ impl RemotingService for RequestDispatcher {
             _ => match self.decode(principal, &request) {
                 Ok(command) => {
                     dispatch(&self.context, connection, principal, &request, command, out);
-                    if request.header.code == code::HEART_BEAT {
-                        local.forwarder.renew(broker, connection);
+                    match request.header.code {
+                        code::HEART_BEAT => local.forwarder.renew(broker, connection),
+                        code::UNREGISTER_CLIENT => {
+                            local.forwarder.unregister(broker, principal, &request);
+                        }
+                        _ => {}
                     }
                 }
                 Err(refused) => refused.write_send(&self.context.state, &request, out),

@@ -258,3 +258,41 @@ async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_reba
     assert!(!lock(&master, code::LOCK_BATCH_MQ, "released", "a").await);
     cluster.end().await;
 }
+
+/// The operator lends the Service of a member that is away. A connection that is made meanwhile
+/// stays with the other member, also when the first one has become master.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower() {
+    let dir = tempfile::tempdir().unwrap();
+    let (cluster, leader) = group(&dir, "").await;
+    let [own, lent] = [(); 2].map(|()| client(&cluster, (leader + 1) % 3));
+    let groups = r#""consumerDataSet":[{"groupName":"readers"}]"#;
+    let group = ("consumerGroup", "readers");
+    let is_listed = async || {
+        let response = lent
+            .send(request(code::GET_CONSUMER_LIST_BY_GROUP, &[group]))
+            .await;
+        String::from_utf8_lossy(&response.body).contains("misled")
+    };
+    let is_listed_at_master = async || {
+        let master = client(&cluster, cluster.taking().await);
+        let response = master
+            .send(request(code::GET_CONSUMER_LIST_BY_GROUP, &[group]))
+            .await;
+        String::from_utf8_lossy(&response.body).contains("misled")
+    };
+    for connection in [&own, &lent] {
+        served(connection, heartbeat("misled", groups)).await;
+    }
+    eventually("the master to list it", async || {
+        is_listed().await && is_listed_at_master().await
+    })
+    .await;
+    let leave = request(code::UNREGISTER_CLIENT, &[("clientID", "misled"), group]);
+    for connection in [&own, &lent] {
+        served(connection, leave.clone()).await;
+    }
+    // These requests keep the link open.
+    eventually("the master to forget it", async || !is_listed().await).await;
+    cluster.end().await;
+}

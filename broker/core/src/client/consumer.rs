@@ -149,6 +149,28 @@ impl ConsumerManager {
             .collect()
     }
 
+    /// The groups that this connection has joined for a client that is also a member on another
+    /// one. Such a client takes this broker for two, as when the address of another was lent to it.
+    pub fn of_second_connection(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
+        let joined = |(name, group): (&Box<str>, &Arc<ConsumerGroup>)| {
+            let state = group.state.read();
+            let own = &state.members.get(&connection)?.info;
+            let mut all = state.members.values().map(|member| &member.info);
+            all.find(|other| other.client_id == own.client_id && other.connection != connection)?;
+            let subscriptions = state.subscriptions.values();
+            let data = ConsumerData {
+                consume_from_where: state.consume_from_where,
+                consume_type: state.consume_type,
+                group_name: name.to_string(),
+                message_model: state.message_model,
+                subscription_data_set: subscriptions.map(|s| (*s.data).clone()).collect(),
+                unit_mode: false,
+            };
+            Some((own.clone(), data))
+        };
+        self.groups.read().iter().filter_map(joined).collect()
+    }
+
     /// The groups in which at least one member has subscribed to the topic.
     pub fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         self.all()
