@@ -1118,6 +1118,7 @@ impl ClusterAdmin for FakeKube {
                             asked == Some(split_pod_name(&name).0)
                         }),
                         order_topics: told.order_topics,
+                        uses_pod_ip: pod["spec"].to_string().contains("ROCKETMQ_BROKER_IP2"),
                         controller: state.controller_groups(&name),
                         config_hash: Some(config_hash(file.as_bytes())),
                         version: Some("V4_9_8".to_owned()),
@@ -1129,6 +1130,11 @@ impl ClusterAdmin for FakeKube {
                 ))
             })
             .collect()
+    }
+
+    async fn is_elected(&self, broker: &str, _: bool) -> bool {
+        let state = self.state();
+        is_master(&state.replication(&state.pod_at(broker)))
     }
 
     async fn configure(

@@ -26,6 +26,7 @@ mod dynamic_config;
 mod failover;
 pub mod group;
 mod hibernate;
+pub mod lending;
 mod observed;
 pub(crate) mod parallel_restart;
 mod rebuild;

@@ -94,6 +94,14 @@ pub struct ValidatedClusterSpec {
     pub operator_version: String,
 }
 
+impl ValidatedClusterSpec {
+    /// Whether any broker of this group may become its master.
+    pub fn elects_master(&self, group: i32) -> bool {
+        self.mode == ClusterMode::DLedger
+            || matches!(self.failover.stage(group), FailoverStage::On(_))
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedNameServerSpec {
     pub replicas: i32,

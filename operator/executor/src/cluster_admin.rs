@@ -88,6 +88,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus>;
 
+    /// Whether the broker at `ip:port`, whose group elects its master, says that it is the master.
+    /// This is one small request.
+    async fn is_elected(&self, broker: &str, is_dledger: bool) -> bool;
+
     /// Sets keys in the running broker at `ip:port`: either all of them or none.
     async fn configure(
         &self,
@@ -252,6 +256,16 @@ impl ClusterAdmin for RemotingClusterAdmin {
                 .await,
         );
         reports
+    }
+
+    async fn is_elected(&self, broker: &str, is_dledger: bool) -> bool {
+        if is_dledger {
+            let status = self.admin.dledger_status(broker).await;
+            status.is_ok_and(|status| member_from_dledger(&status).leads)
+        } else {
+            let status = self.admin.failover_status(broker).await;
+            status.is_ok_and(|status| status.is_master)
+        }
     }
 
     async fn configure(
@@ -441,6 +455,8 @@ impl RemotingClusterAdmin {
             registered: !listed.is_empty() && listed.iter().all(expected),
             broker_id: listed.first().copied().flatten(),
             not_ready: runtime.not_ready,
+            uses_pod_ip: (config.values.get("brokerIP2"))
+                .is_some_and(|ip| ip == ip_of(&target.address)),
             values: config
                 .values
                 .into_iter()

@@ -13,6 +13,7 @@ use operator_core::validate::OperatorDefaults;
 use operator_executor::ClusterAdmin;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::controller::election_watch::ElectionWatcher;
 use crate::controller::secrets::AdminClientCache;
 use crate::controller::snapshot::CompressedClusterSnapshot;
 use crate::controller::snapshot_cache::ClusterSnapshotCache;
@@ -55,6 +56,7 @@ pub struct ReconcileContext {
     pub(crate) without_topics: ClusterSnapshotCache<()>,
     pub(crate) clients: AdminClientCache,
     pub(crate) passwords: UserSecretCache,
+    pub(crate) elections: ElectionWatcher,
     /// Limits how many clusters use the API server at the same time. A cluster that only waits for
     /// its servers has no slot, so it delays no other.
     slots: Semaphore,
@@ -91,6 +93,7 @@ impl ReconcileContext {
             without_topics: ClusterSnapshotCache::default(),
             clients: AdminClientCache::default(),
             passwords: UserSecretCache::default(),
+            elections: ElectionWatcher::default(),
             slots: Semaphore::new(CONCURRENCY),
             reporter,
             failures: Mutex::default(),

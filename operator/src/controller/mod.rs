@@ -10,6 +10,7 @@ mod apply;
 pub mod backups;
 pub mod context;
 mod defaults;
+mod election_watch;
 mod pod_events;
 mod secrets;
 mod snapshot;
@@ -37,6 +38,7 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
+use operator_core::plan::lending::lend_services;
 use operator_core::plan::{
     DisruptivePlanStep, ObservedCluster, ReconcilePlan, RejectedSpecChange, plan,
 };
@@ -73,10 +75,12 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     context.snapshots.watch_started();
+    context.elections.start();
     run_per_namespace(namespaces, |scope| {
         controller(context.clone(), scope, shutdown.clone())
     })
     .await;
+    context.elections.stop();
     context.snapshots.watch_stopped();
 }
 
@@ -297,6 +301,8 @@ async fn reconcile_cluster(
             Err(error) => return report_failure(context, cluster, None, error).await,
         }
     }
+    lend_services(&mut plan, &seen.observed);
+    context.elections.renew(&context.client, &plan, &seen);
     if !plan.cluster.paused && !plan.held {
         match execute(context, cluster, &plan, &seen).await {
             // Pods can be compared with a changed template only after Kubernetes has given it a

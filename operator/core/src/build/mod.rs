@@ -78,6 +78,8 @@ pub const LABEL_CLUSTER: &str = "rocketcluster.io/cluster";
 pub const LABEL_GROUP: &str = "rocketcluster.io/group";
 /// `namesrv`, `broker` or `console`.
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
+/// The label in which Kubernetes gives the name of a StatefulSet's pod.
+pub const LABEL_POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// Marks objects that the operator may delete when they are no longer wanted.
 pub const LABEL_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Value of [`LABEL_MANAGED_BY`].
@@ -558,7 +560,7 @@ fn broker_service(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> S
     }
     let pod = names::broker_pod(&cluster.name, group, ordinal);
     let mut selects = selector(&cluster.name, Some(ClusterComponent::Broker), Some(group));
-    selects.insert("statefulset.kubernetes.io/pod-name".to_owned(), pod.clone());
+    selects.insert(LABEL_POD_NAME.to_owned(), pod.clone());
     Service {
         metadata: meta(cluster, pod, Some(ClusterComponent::Broker), Some(group)),
         spec: Some(ServiceSpec {

@@ -19,7 +19,7 @@ use super::{
     security, selector,
 };
 use crate::api::{self, AntiAffinity};
-use crate::validate::{FailoverStage, ValidatedClusterSpec};
+use crate::validate::ValidatedClusterSpec;
 
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
@@ -108,9 +108,12 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
     let is_console = pod.component == ClusterComponent::Console;
     let mut env = vec![pod_name()];
     // Members reach each other without Service and DNS. A refused connection then means that the
-    // process is gone, and no cache has the address of a new master's former pod.
-    let has_failover = |group| matches!(pod.cluster.failover.stage(group), FailoverStage::On(_));
-    if pod.group.is_some_and(has_failover) {
+    // process is gone, no cache has the address of a new master's former pod, and a Service may be
+    // lent.
+    if pod
+        .group
+        .is_some_and(|group| pod.cluster.elects_master(group))
+    {
         env.push(from_field(&environment_name("brokerIP2"), "status.podIP"));
     }
     // A user may give the console another user.

@@ -174,6 +174,8 @@ pub struct ObservedServerStatus {
     /// The current values of its keys, by name.
     pub values: BTreeMap<String, String>,
     pub replication: ReplicationStatus,
+    /// The other brokers of its group reach it at the IP of its pod, not through its Service.
+    pub uses_pod_ip: bool,
     /// On a master, if it was asked ([`super::scaling::required_reports`]).
     pub inventory: Option<Arc<BrokerMetadataInventory>>,
     /// On a master, if it was asked.

@@ -232,3 +232,76 @@ async fn the_number_of_name_servers_stays_while_they_elect() {
     );
     assert!(fake.get("pods", "demo-namesrv-3").is_none());
 }
+
+/// The pod that a Service selects, or `ready` for all ready pods of the group.
+fn selected(fake: &FakeKube, service: &str) -> String {
+    let spec = fake.get("services", service).unwrap()["spec"].take();
+    let pod = spec["selector"]["statefulset.kubernetes.io/pod-name"].as_str();
+    assert_eq!(spec["publishNotReadyAddresses"] == true, pod.is_some());
+    assert_eq!(spec["selector"]["rocketcluster.io/group"], "0");
+    pod.unwrap_or("ready").to_owned()
+}
+
+#[tokio::test]
+async fn the_service_of_a_member_is_lent_while_it_is_away() {
+    for mut spec in [spec(1, json!({})), json!({"mode": "dledger"})] {
+        spec["access"] = json!({"type": "NodePort"});
+        let fake = FakeKube::default();
+        fake.user_applies("demo", spec);
+        let context = fake.context();
+        let rounds = async |count| {
+            for _ in 0..count {
+                fake.tick();
+                reconcile_once(&fake, &context, "demo").await.unwrap();
+            }
+            assert_eq!(
+                selected(&fake, PODS[1]),
+                selected(&fake, "demo-broker-0-1-external")
+            );
+            [selected(&fake, PODS[0]), selected(&fake, PODS[1])]
+        };
+        assert_eq!(rounds(10).await, PODS);
+        fake.state().silent.insert(PODS[1].to_owned());
+        assert_eq!(rounds(1).await, [PODS[0]; 2]);
+        fake.state().silent.clear();
+        assert_eq!(rounds(1).await, PODS);
+
+        annotate(&fake, PODS[1], "rocketcluster.io/restart", "in-turn");
+        fake.state().writes.clear();
+        assert_eq!(rounds(1).await, [PODS[0], "ready"]);
+        let writes = fake.state().writes.clone();
+        let at = |what: &str| writes.iter().position(|write| write == what).unwrap();
+        assert!(at("PATCH services/demo-broker-0-1") < at("POST pods/demo-broker-0-1/eviction"));
+        assert_eq!(rounds(1).await, [PODS[0], "ready"]);
+        assert_eq!(rounds(5).await, PODS);
+    }
+}
+
+#[tokio::test]
+async fn no_service_is_lent_while_brokers_reach_each_other_through_it() {
+    let (fake, context) = running(spec(1, Value::Null)).await;
+    lose(&fake, &context, PODS[1]).await;
+    assert_eq!(selected(&fake, PODS[1]), PODS[1]);
+
+    let (fake, context) = running(json!({"mode": "dledger"})).await;
+    fake.edit("pods", PODS[0], |old| {
+        old["spec"]["containers"][0]["env"] = json!([])
+    });
+    lose(&fake, &context, PODS[1]).await;
+    assert_eq!(selected(&fake, PODS[1]), PODS[1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_master_gets_the_service_of_the_old_one_without_a_reconcile() {
+    let (fake, context) = running(spec(1, json!({}))).await;
+    context.elections.start();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(selected(&fake, PODS[0]), PODS[0]);
+    fake.remove("pods", PODS[0]);
+    fake.tick();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(selected(&fake, PODS[0]), PODS[1]);
+    converge(&fake, &context, "demo").await;
+    assert_eq!(selected(&fake, PODS[0]), PODS[0]);
+}
