@@ -15,6 +15,7 @@ mod store;
 #[path = "it/tls.rs"]
 mod tls;
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -826,6 +827,77 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
         f.pods().iter().all(|p| p["phase"] == "Ready") && leader(&f).is_some()
     });
     assert!(f.bodies("orders").len() >= 21);
+}
+
+/// Waits until the only group has one master, and all pods are ready. Returns the master.
+fn settled_master(f: &LocalClusterFixture) -> String {
+    let mut masters = Vec::new();
+    eventually_blocking("a master and its slave", || {
+        let all = roles(f);
+        masters = Vec::from_iter(all.iter().filter(|(_, role)| role == "master").cloned());
+        masters.len() == 1
+            && all.iter().any(|(_, role)| role == "slave")
+            && f.pods().iter().all(|p| p["phase"] == "Ready")
+    });
+    masters.remove(0).0
+}
+
+#[test]
+fn failover_is_turned_on_promotes_a_slave_and_is_turned_off() {
+    let f = LocalClusterFixture::new();
+    let up = |broker: &str| {
+        let spec = format!("{{mode: 2m-2s-sync, broker: {{groups: 1, {broker}}}}}");
+        f.up(&f.file(&spec), &[]);
+    };
+    let mut sent = BTreeSet::new();
+    let mut send = |body: &str| {
+        let arguments = ["send", "-t", "orders", "-m", body, "-q"];
+        eventually_blocking("a send", || f.run(&arguments).status.success());
+        sent.insert(body.to_owned());
+    };
+    up("");
+    send("fixed");
+    up("failover: {dataDurability: Preferred}");
+    let first = settled_master(&f);
+    send("elected");
+
+    // A killed process would be restarted at once, and might be elected again.
+    let master = pid(&f.pod(&first));
+    kill_process(master, Signal::STOP).unwrap();
+    let other = ["demo-broker-0-0", "demo-broker-0-1"]
+        .into_iter()
+        .find(|pod| *pod != first);
+    eventually_blocking("a promotion", || f.pod(other.unwrap())["role"] == "master");
+    kill_process(master, Signal::KILL).unwrap();
+    send("promoted");
+    eventually_blocking("a restart", || f.pod(&first)["restarts"] == 1);
+    settled_master(&f);
+
+    up("");
+    assert_eq!(settled_master(&f), "demo-broker-0-0");
+    assert_eq!(f.pods().len(), 4, "the third name server is gone");
+    send("fixed again");
+    assert_eq!(BTreeSet::from_iter(f.bodies("orders")), sent);
+}
+
+#[test]
+fn a_group_with_failover_rolls_on_a_single_address() {
+    let _turn = SINGLE_ADDRESS.lock();
+    let f = LocalClusterFixture::new();
+    let up = |flush: &str| {
+        let spec = format!(
+            "{{mode: 2m-2s-async, security: {{authentication: {{}}, tls: {{mode: Enforcing}}}}, broker: {{groups: 1, failover: {{}}, config: {{flushDiskType: {flush}}}}}}}"
+        );
+        f.up(&f.file(&spec), &["--single-address"]);
+    };
+    up("ASYNC_FLUSH");
+    let first = settled_master(&f);
+    let before = f.pod(&first)["pid"].clone();
+    f.ok(&["send", "-t", "orders", "-m", "x", "-q"]);
+    up("SYNC_FLUSH");
+    settled_master(&f);
+    assert_ne!(f.pod(&first)["pid"], before);
+    eventually_blocking("the message", || f.bodies("orders") == ["x"]);
 }
 
 #[test]
