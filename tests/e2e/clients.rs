@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
+use tokio::task::JoinHandle;
 
 use crate::kubernetes::{TestNamespace, is_ready, run, wait_until};
 
@@ -183,6 +184,7 @@ impl ClientPod {
         let stdout = child.stdout.take().context("its output")?;
         let began = Instant::now();
         let mut flow = RunningTraffic {
+            errors: collect_errors(&mut child),
             child,
             lines: BufReader::new(stdout).lines(),
             name: format!("Java {version} on {topic}"),
@@ -283,6 +285,7 @@ impl ClientPod {
         let mut child = command.spawn()?;
         let stdout = child.stdout.take().context("its output")?;
         RunningTraffic {
+            errors: collect_errors(&mut child),
             child,
             lines: BufReader::new(stdout).lines(),
             name: name.to_owned(),
@@ -293,9 +296,21 @@ impl ClientPod {
     }
 }
 
+/// Reads a client's errors while it runs. Otherwise a full pipe would stop it.
+fn collect_errors(child: &mut Child) -> Option<JoinHandle<Vec<u8>>> {
+    let mut stderr = child.stderr.take()?;
+    Some(tokio::spawn(async move {
+        let mut text = Vec::new();
+        // An error here would hide the more important one.
+        let _ = stderr.read_to_end(&mut text).await;
+        text
+    }))
+}
+
 /// A running client.
 pub(crate) struct RunningTraffic {
     child: Child,
+    errors: Option<JoinHandle<Vec<u8>>>,
     lines: Lines<BufReader<ChildStdout>>,
     name: String,
     start_ms: u64,
@@ -339,11 +354,10 @@ impl RunningTraffic {
     }
 
     async fn errors(&mut self) -> String {
-        let mut text = Vec::new();
-        if let Some(stderr) = &mut self.child.stderr {
-            // An error here would hide the more important one.
-            let _ = stderr.read_to_end(&mut text).await;
-        }
+        let text = match self.errors.take() {
+            Some(reading) => reading.await.unwrap_or_default(),
+            None => Vec::new(),
+        };
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LAST_ERRORS)..].join("\n")

@@ -25,7 +25,7 @@ use crate::scenarios::{
 };
 
 /// Number of messages that are stored before a failure.
-const KEPT: u32 = 300;
+pub(crate) const KEPT: u32 = 300;
 /// Longest gap in sends (ms) that an election or a client's change to another broker may cause on a
 /// busy machine.
 const GAP: u64 = 10_000;

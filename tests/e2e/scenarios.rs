@@ -23,6 +23,7 @@ use crate::backup::{
 };
 use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
+use crate::failover::a_slave_takes_over_from_a_lost_machine;
 use crate::kubernetes::{
     NamespacedResource, OPERATOR_NAMESPACE, RestartTracker, TestEnvironment, TestNamespace,
     condition, is_ready, pod_incarnations, run, wait_until,
@@ -114,6 +115,7 @@ scenarios! {
     the_chart_is_upgraded_scaled_and_removed: alone;
     a_new_operator_updates_one_cluster_after_the_other: alone;
     power_cut_of_a_node: alone, unless needs_our_nodes;
+    a_slave_takes_over_from_a_lost_machine: alone, unless needs_three_nodes;
     an_elected_group_outlives_its_leaders_machine: alone, unless needs_three_nodes;
 }
 
@@ -195,7 +197,11 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     let long = "a".repeat(42);
     const ODD: &str = "a dledger group elects by majority: replicasPerGroup must be odd, 3 or more";
     let elected = |replicas: i32| cluster("x", "dledger", json!({"replicasPerGroup": replicas}));
-    let bad: [(Value, &str); 13] = [
+    let bad: [(Value, &str); 14] = [
+        (
+            cluster("x", "dledger", json!({"failover": {}})),
+            "it needs mode 2m-2s-async or 2m-2s-sync",
+        ),
         (
             cluster("x", "2m-2s-async", json!({"replicasPerGroup": 1})),
             "need a slave: replicasPerGroup of 2 or more",

@@ -37,6 +37,8 @@ import org.apache.rocketmq.remoting.RPCHook;
 public class Client {
     /** So long nobody may take a message, and none may come: on a slow machine as many of them may take much longer. */
     static final long PATIENCE_NANOS = 300 * 1_000_000_000L;
+    /** The interval in which routes are asked for. */
+    static final int POLL_MS = Integer.getInteger("rocketcluster.pollMs", 1000);
     static volatile long lastReceived = System.nanoTime();
     static final Set<String> acked = ConcurrentHashMap.newKeySet();
     static final Set<String> received = ConcurrentHashMap.newKeySet();
@@ -145,7 +147,7 @@ public class Client {
         DefaultMQProducer producer = new DefaultMQProducer("p-" + UUID.randomUUID(), hook());
         producer.setNamesrvAddr(namesrv);
         producer.setInstanceName("producer");
-        producer.setPollNameServerInterval(1000);
+        producer.setPollNameServerInterval(POLL_MS);
         producer.setSendMsgTimeout(3000);
         producer.setRetryTimesWhenSendFailed(3);
         producer.start();
@@ -170,7 +172,7 @@ public class Client {
         DefaultMQPushConsumer consumer = new DefaultMQPushConsumer(group, hook(), new AllocateMessageQueueAveragely());
         consumer.setNamesrvAddr(namesrv);
         consumer.setInstanceName("consumer" + UUID.randomUUID());
-        consumer.setPollNameServerInterval(1000);
+        consumer.setPollNameServerInterval(POLL_MS);
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.subscribe(topic, "*");
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
