@@ -21,7 +21,7 @@ fn with_first_routes(clients: &ClientPod) -> ClientPod {
 }
 
 /// One group with failover. No two of its brokers or name servers are on one node.
-fn spread_cluster(name: &str, mode: &str, replicas: i32) -> Value {
+pub(crate) fn spread_cluster(name: &str, mode: &str, replicas: i32) -> Value {
     let apart = json!({"antiAffinity": "Required"});
     let broker = json!({"groups": 1, "replicasPerGroup": replicas, "failover": {}, "pod": apart});
     let mut manifest = cluster(name, mode, broker);
@@ -30,7 +30,7 @@ fn spread_cluster(name: &str, mode: &str, replicas: i32) -> Value {
 }
 
 /// Waits until the operator has nothing left to do, and returns the status of the first group.
-async fn settled_group(space: &TestNamespace, name: &str) -> Result<BrokerGroupStatus> {
+pub(crate) async fn settled_group(space: &TestNamespace, name: &str) -> Result<BrokerGroupStatus> {
     wait_until("the cluster to be as requested", async || {
         let now = space.get::<RocketCluster>(name).await?;
         condition(&now, "Progressing", "False")?;
@@ -42,7 +42,7 @@ async fn settled_group(space: &TestNamespace, name: &str) -> Result<BrokerGroupS
 }
 
 /// Makes a broker on one of these nodes the master. Returns its pod and its node.
-async fn promote_on(
+pub(crate) async fn promote_on(
     space: &TestNamespace,
     name: &str,
     is_wanted: impl Fn(&str) -> bool,

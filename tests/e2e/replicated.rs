@@ -16,6 +16,7 @@ use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
 use crate::clients::{JAVA, RunningTraffic, TrafficReport};
+use crate::failover::{promote_on, settled_group, spread_cluster};
 use crate::kubernetes::{
     OPERATOR_NAMESPACE, POLL_INTERVAL, RestartTracker, TestEnvironment, TestNamespace, condition,
     expect_error_contains, is_ready, pod_incarnations, restarts, run, wait_until,
@@ -455,12 +456,16 @@ async fn all_ready(space: &TestNamespace, count: usize) -> Result<()> {
 }
 
 /// The leader's machine loses its power while no operator runs. The group elects another leader by
-/// itself.
+/// itself. So does a second cluster with failover, which loses its master and a name server.
 pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
     space: TestNamespace,
 ) -> Result<()> {
     let apart = json!({"pod": {"antiAffinity": "Required"}});
     space.apply(&cluster("demo", "dledger", apart)).await?;
+    space
+        .apply(&spread_cluster("sync", "2m-2s-sync", 3))
+        .await?;
+    space.wait_ready("sync").await?;
     let ready = space.wait_ready("demo").await?;
     let leader = leader_of(&ready)?;
     let pods = space.pods("demo", "broker").await?;
@@ -472,23 +477,28 @@ pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
     let victim = pods.get(&leader).map(node_of).context("no such pod")?;
     let safe = nodes.iter().find(|node| **node != victim);
     let clients = space.clients(safe.map(String::as_str)).await?;
-    let (flow, away) = tokio::join!(
+    promote_on(&space, "sync", |node| node == victim).await?;
+    let (flow, other, away) = tokio::join!(
         clients.start_traffic(JAVA[1], NAMESRV, "power", RATE),
+        clients.start_traffic(JAVA[1], "sync-namesrv:9876", "power", RATE),
         scale_operator(&space, 0)
     );
-    let result = match flow.and_then(|flow| away.map(|()| flow)) {
-        Ok(flow) => lose_machine(&space, flow, &leader, &victim).await,
-        Err(e) => Err(e),
+    let result = async {
+        away?;
+        lose_machine(&space, flow?, other?, &leader, &victim).await
     };
+    let result = result.await;
     // The operator is started again even after a failure, because other scenarios need it.
     scale_operator(&space, 1).await?;
     result?;
+    settled_group(&space, "sync").await?;
     space.wait_ready("demo").await.map(drop)
 }
 
 async fn lose_machine(
     space: &TestNamespace,
     mut flow: RunningTraffic,
+    mut with_failover: RunningTraffic,
     leader: &str,
     node: &str,
 ) -> Result<()> {
@@ -497,15 +507,16 @@ async fn lose_machine(
     let lives_of = |pod: &Pod| (pod.uid(), restarts(pod));
     let before = lives_of(&space.get::<Pod>(leader).await?);
     flow.phase().await?;
+    with_failover.phase().await?;
     world.script("node-down.sh", &[number, "kill"]).await?;
     let goes_on = async {
         wait_for_new_leader(space, leader).await?;
-        flow.phase().await
+        anyhow::Ok((flow.phase().await?, with_failover.phase().await?))
     };
-    let report = goes_on.await;
+    let reports = goes_on.await;
     // The same for the node.
     world.script("node-up.sh", &[number]).await?;
-    let report = report?;
+    let (report, promoted) = reports?;
     wait_for_node(world, node).await?;
     // The pod's status is outdated until its containers have been restarted.
     wait_until("the member to be back", async || {
@@ -522,6 +533,10 @@ async fn lose_machine(
         "power cut of the leader's node, no operator",
         report,
     );
+    let report = promoted.and(with_failover.end().await?);
+    check_send_gap(POWER_GAP, &report)?;
+    let what = "power cut of the master's node, no operator";
+    world.stats.add("2m-2s-sync, failover", what, report);
     Ok(())
 }
 
