@@ -135,9 +135,13 @@ impl JavaMember {
 pub(crate) fn run(command: &StoreCommand) -> Result<()> {
     match command {
         StoreCommand::InspectDledger(args) => {
-            let member = JavaMember::open(&args.config)?;
+            let mut member = JavaMember::open(&args.config)?;
             for loss in member.store.losses()? {
                 eprintln!("warning: {loss}");
+            }
+            if member.store.is_damaged()? {
+                // It does not show what this member has acknowledged.
+                member.end.last_entry = None;
             }
             say!("{}", member.end);
             Ok(())

@@ -106,7 +106,14 @@ impl JavaDLedgerStore {
         while first > 0 && !begins_java_entry(&store.files[first].1)? {
             first -= 1;
         }
-        store.last = store.read_entries(first, |_, _| Ok(()))?;
+        let (mut before_last, mut last, mut is_torn) = (None, None, false);
+        store.read_entries(first, |frame, body| {
+            before_last = last.replace(*frame);
+            // No checksum covers the properties, which a crash may have left unwritten.
+            is_torn = record::StoredRecord::parse(body, false).is_some_and(|r| r.ends_with_zero());
+            Ok(())
+        })?;
+        store.last = if is_torn { before_last } else { last };
         Ok(store)
     }
 
@@ -154,7 +161,11 @@ impl JavaDLedgerStore {
 
     /// Whether the log is known to have been longer. An entry that was being written when the
     /// broker died is no damage.
-    fn is_damaged(&self) -> Result<bool, StoreError> {
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read.
+    pub fn is_damaged(&self) -> Result<bool, StoreError> {
         let path = member_dir(&self.paths.root, &self.paths.member).join("checkpoint");
         let checkpoint = match fs::read(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -176,12 +187,12 @@ impl JavaDLedgerStore {
     }
 
     /// Calls `visit` with header and body of each entry, from the `first`th file to the first entry
-    /// that is not whole or does not continue the log. Returns the last one.
+    /// that is not whole or does not continue the log.
     fn read_entries(
         &self,
         first: usize,
         mut visit: impl FnMut(&RaftFrame, &[u8]) -> Result<(), StoreError>,
-    ) -> Result<Option<RaftFrame>, StoreError> {
+    ) -> Result<(), StoreError> {
         let mut last = None::<RaftFrame>;
         let mut body = Vec::new();
         for (base, path) in &self.files[first..] {
@@ -192,7 +203,7 @@ impl JavaDLedgerStore {
                 read_entry(&mut file, position, end, &mut body).map_err(failed)?
             {
                 if last.is_some_and(|last| !self.follows(&last, &frame)) {
-                    return Ok(last);
+                    return Ok(());
                 }
                 visit(&frame, &body)?;
                 (position, last) = (frame.end(), Some(frame));
@@ -201,7 +212,7 @@ impl JavaDLedgerStore {
                 break;
             }
         }
-        Ok(last)
+        Ok(())
     }
 
     /// Whether our followers would append `next` behind `last`. Both brokers begin a new file under
@@ -323,7 +334,10 @@ impl JavaDLedgerStore {
         let mut sources = self.files.iter();
         let mut output = None::<CopiedFile<'_>>;
         let mut end = self.start();
-        let last = self.read_entries(0, |frame, body| {
+        self.read_entries(0, |frame, body| {
+            if frame.position >= self.end() {
+                return Ok(());
+            }
             if output.is_none() && frame.index > 1 {
                 // The term of the deleted entry is not known. No member has it to compare.
                 let before = RaftEntryId {
@@ -350,7 +364,7 @@ impl JavaDLedgerStore {
                 output.append(body)
             })
         })?;
-        if last != self.last {
+        if end != self.end() {
             return Err(StoreError::Damaged(format!(
                 "the log is damaged at position {end}: convert another member"
             )));

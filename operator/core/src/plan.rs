@@ -539,6 +539,8 @@ fn plan_rolling_restart(
     // spread the problem.
     let mut new_and_not_well: Vec<ClusterComponent> = Vec::new();
     let mut name_servers_healthy = true;
+    // An unhealthy pod, other than a broker that may be waiting for the name servers' new settings.
+    let mut blocks_name_servers = false;
 
     let (pods, groups) = restart_order(cluster, observed);
     for wanted in pods {
@@ -570,6 +572,7 @@ fn plan_rolling_restart(
             && (unwell.availability != PodAvailability::Behind || why.is_none())
         {
             not_well.get_or_insert_with(|| unwell.why.clone());
+            blocks_name_servers |= pod.failover_status().is_none_or(|own| own.has_controller);
         }
         let Some(why) = why else {
             if well.is_err() {
@@ -662,8 +665,9 @@ fn plan_rolling_restart(
     } else {
         broken.or(unwell)
     };
-    let is_free = roll.restart.is_none() && on_its_way.is_none() && not_well.is_none();
-    if is_free && name_server.is_some() {
+    let is_idle = roll.restart.is_none() && on_its_way.is_none();
+    let is_free = is_idle && not_well.is_none();
+    if is_idle && !blocks_name_servers && name_server.is_some() {
         not_well = failover::name_server_blocker(cluster, observed, &roll.outdated);
         roll.restart = name_server.filter(|_| not_well.is_none());
     } else if is_free && !brokers.is_empty() {

@@ -115,7 +115,10 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
                 plain.display()
             )));
         }
-        return Ok(());
+        let own = config.commit_log_dir();
+        if !numbered_files(&own).map_err(|e| io(&own, e))?.is_empty() {
+            return Ok(());
+        }
     }
     for entry in fs::read_dir(&config.root).map_err(|e| io(&config.root, e))? {
         let entry = entry.map_err(|e| io(&config.root, e))?;
@@ -125,6 +128,14 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
             .to_str()
             .is_some_and(|n| n.starts_with("dledger-"));
         if named && path.is_dir() && !numbered_files(&path).map_err(|e| io(&path, e))?.is_empty() {
+            if config.frames.is_some() {
+                return Err(StoreError::Unsupported(format!(
+                    "{} contains a log, but this member would begin an empty one in {}: \
+                     correct dLegerSelfId, or remove storePathDLedgerCommitLog",
+                    path.display(),
+                    config.commit_log_dir().display()
+                )));
+            }
             return Err(StoreError::Unsupported(format!(
                 "{} contains the log of a member of a dledger group (enableDLegerCommitLog), which a broker without this setting \
                  cannot use: let the consumers drain the group first",

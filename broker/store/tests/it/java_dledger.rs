@@ -68,10 +68,14 @@ impl JavaMember {
 
     /// Changes one byte of the Java log.
     fn damage(&self, position: u64) {
+        self.overwrite(position, b'!');
+    }
+
+    fn overwrite(&self, position: u64, byte: u8) {
         let name = format!("{:020}", position / FILE_SIZE * FILE_SIZE);
         let path = self.paths.data[0].join(name);
         let file = File::options().write(true).open(path).unwrap();
-        file.write_all_at(b"!", position % FILE_SIZE).unwrap();
+        file.write_all_at(&[byte], position % FILE_SIZE).unwrap();
     }
 }
 
@@ -196,13 +200,24 @@ fn an_incomplete_last_entry_is_left_out() {
     let whole = member.converted();
     let last = whole.frame(whole.last_entry().index).unwrap().unwrap();
     let messages = whole.max_offset("Orders", 1);
+    // The first byte of the message's body, and the last one of its properties.
+    for (position, byte) in [(last.position + 48 + 88, b'!'), (last.end() - 1, 0)] {
+        let member = JavaMember::of("4.9.7-dledger");
+        member.overwrite(position, byte);
+        assert_eq!(member.open().losses().unwrap(), [""; 0]);
+        let store = member.converted();
+        assert_eq!(store.last_entry().index, last.index - 1);
+        assert_eq!(store.max_offset("Orders", 1), messages - 1);
+    }
+}
+
+#[test]
+fn a_member_that_looks_for_the_converted_log_elsewhere_does_not_begin_an_empty_one() {
     let member = JavaMember::of("4.9.7-dledger");
-    // The first byte of the message's body.
-    member.damage(last.position + 48 + 88);
-    assert_eq!(member.open().losses().unwrap(), [""; 0]);
-    let store = member.converted();
-    assert_eq!(store.last_entry().index, last.index - 1);
-    assert_eq!(store.max_offset("Orders", 1), messages - 1);
+    member.convert(&RealDisk).unwrap();
+    let mut config = member.config(&member.to);
+    config.commit_log_path = Some(member.to.join("dledger-n9"));
+    assert!(refusal(config).contains("would begin an empty one"));
 }
 
 #[test]

@@ -127,7 +127,7 @@ pub(super) fn advance(
     let (what, outcome) = match next {
         None => (
             "off in the name servers".to_owned(),
-            check_quiet(cluster, observed).map(|()| cluster.failover.controllers = None),
+            check_unused(cluster, observed).map(|()| cluster.failover.controllers = None),
         ),
         Some((&group, &stage)) => {
             let seen = ObservedBrokerGroup::observe(cluster, observed, group);
@@ -145,6 +145,18 @@ pub(super) fn advance(
         Err(why) => format!("failover is not turned {what} yet: {why}"),
     });
     FailoverRolloutPlan { step, waiting }
+}
+
+/// Whether no broker needs the controller any more. An unhealthy name server may be the reason why
+/// failover was removed.
+fn check_unused(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Result<(), String> {
+    let pods = desired_pods(cluster).into_iter();
+    let mut brokers = pods.filter(|pod| pod.component == ClusterComponent::Broker);
+    let runs_failover = |name: &str| observed.pod(name).and_then(ObservedPod::runs_failover);
+    if brokers.all(|broker| runs_failover(&broker.pod) == Some(false)) {
+        return Ok(());
+    }
+    check_quiet(cluster, observed)
 }
 
 /// Whether all pods are healthy and have their current settings.
@@ -200,12 +212,17 @@ fn turn_off(
     // A user may give up before the first election. The first broker then still has everything.
     let is_unelected =
         |member: &MemberStatus| member.state.is_none() && member.report.log_id.is_none();
-    let mut pods = group.brokers.iter().map(|broker| observed.pod(&broker.pod));
-    if pods.all(|pod| {
-        pod.is_some_and(|pod| {
+    let is_untouched = |name: &str| {
+        observed.pod(name).is_some_and(|pod| {
             pod.runs_failover() == Some(false) || pod.failover_status().is_some_and(is_unelected)
         })
-    }) {
+    };
+    // The election may be waiting for a broker that does not come back.
+    let has_no_election = observed.controller().is_some_and(|(_, rows)| {
+        (rows.iter()).all(|row| row.group != group.name || row.state.is_none())
+    });
+    let witnesses = if has_no_election { 1 } else { usize::MAX };
+    if (group.brokers.iter().take(witnesses)).all(|broker| is_untouched(&broker.pod)) {
         return Ok(FailoverStage::Off);
     }
     check_caught_up(cluster, observed, group)?;
@@ -262,6 +279,13 @@ pub(super) fn mode_restarts(
         let pod = observed.pod(&wanted.pod)?;
         if pod.terminating || !changes_mode(cluster, &wanted, pod) {
             return None;
+        }
+        if cluster.failover.stage(wanted.group) == FailoverStage::Leaving {
+            // Otherwise this slave may be the next master.
+            let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
+            group
+                .master
+                .filter(|master| *master == names::broker_pod(&cluster.name, wanted.group, 0))?;
         }
         let is_on = cluster.failover.applies_to(wanted.group, wanted.ordinal);
         Some(PodRestart {

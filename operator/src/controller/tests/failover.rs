@@ -135,6 +135,21 @@ async fn no_group_is_stopped_for_a_controller_that_does_not_work() {
 }
 
 #[tokio::test]
+async fn failover_can_be_removed_while_a_new_name_server_cannot_start() {
+    let (fake, context) = running(spec(1, Value::Null)).await;
+    let why = "no room".to_owned();
+    fake.state().no_pods.insert("demo-namesrv".to_owned(), why);
+    let mut wanted = spec(1, json!({}));
+    wanted["nameServer"] = json!({"replicas": 3});
+    fake.user_applies("demo", wanted);
+    for _ in 0..3 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        fake.tick();
+    }
+    assert_eq!(change(&fake, &context, spec(1, Value::Null)).await, [""; 0]);
+}
+
+#[tokio::test]
 async fn a_master_hands_over_before_it_restarts_is_fenced_or_goes() {
     let mut spec = spec(1, json!({}));
     let (fake, context) = running(spec.clone()).await;
