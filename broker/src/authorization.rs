@@ -65,12 +65,23 @@ pub(crate) struct Authorizer {
 impl Authorizer {
     /// What is configured; `None` if everybody may send everything.
     pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
-        let settings = &broker.node.settings.raw;
-        (broker.node.acl.is_some() || settings.authentication_enabled).then(|| Self {
+        let is_on = broker.node.acl.is_some() || broker.node.settings.raw.authentication_enabled;
+        is_on.then(|| Self::new(broker))
+    }
+
+    /// For a broker that has users and an account of its own, but refuses nothing yet.
+    pub(crate) fn while_permissive(broker: &BrokerState) -> Option<Self> {
+        let is_permissive =
+            broker.node.settings.credentials.is_some() && Self::of(broker).is_none();
+        is_permissive.then(|| Self::new(broker))
+    }
+
+    fn new(broker: &BrokerState) -> Self {
+        Self {
             accounts: broker.node.acl.clone(),
             metadata: Arc::new(broker.metadata.clone()),
-            cluster: settings.broker_cluster_name.as_str().into(),
-        })
+            cluster: broker.node.settings.raw.broker_cluster_name.as_str().into(),
+        }
     }
 
     /// Whether the accounts of `plain_acl.yml` decide.

@@ -511,6 +511,7 @@ impl Broker {
             let _ = handed.await;
         }
         self.ha.retire().await;
+        (state.clients.forwarding).set_last_master(state.node.is_master());
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;

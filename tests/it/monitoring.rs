@@ -50,8 +50,8 @@ fn alerts() -> Value {
     Value::Array(["alerts.yaml", "operator-alerts.yaml"].map(read).into())
 }
 
-/// The metrics of a master, a slave, a member of a dledger group, a name server, the operator and
-/// the sidecar for backups.
+/// The metrics of a master, a slave, members of both kinds of elected groups, a name server, the
+/// operator and the sidecar for backups.
 async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     let rig = TestCluster::start().await;
     let directory = tempfile::tempdir().unwrap();
@@ -88,6 +88,15 @@ async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
         ..harness::name_server_config(directory.path())
     });
     let with_controller = with_controller.await.unwrap();
+    brokers.extend(
+        of(&|config| {
+            config.broker_name = "broker-c".to_owned();
+            config.store_path_root_dir = directory.path().join("elected").display().to_string();
+            config.enable_controller_mode = true;
+            config.controller_addr = with_controller.controller_address().unwrap().to_string();
+        })
+        .await,
+    );
     let name_server = parse_descriptions(&with_controller.metrics());
     with_controller.shutdown().await;
     rig.stop().await;

@@ -116,7 +116,8 @@ impl GrpcGateway {
                     Err(status) => {
                         is_handing_over |= status.code == code::HA_NOT_AVAILABLE
                             && broker.store.writable().is_ok()
-                            && broker.replicas.has_enough();
+                            && broker.replicas.has_enough()
+                            && !broker.clients.forwarding.is_last_master();
                         entries.push(failed(status));
                     }
                 }

@@ -142,6 +142,7 @@ impl RequestForwarder {
         if role.role == ReplicaRole::Master {
             // It is about to hand over.
             let waits = !is_serving_master(broker)
+                && !broker.clients.forwarding.is_last_master()
                 && matches!(
                     policy,
                     ForwardPolicy::Always | ForwardPolicy::AlsoWithFixedRoles

@@ -11,11 +11,10 @@ use broker_core::metadata::topic::perm;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use protocol::pull::PullHeader;
-use protocol::{request_code, response_code};
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
-use super::forward::FLAG_FORWARDED;
 use crate::authorization::{AccessControlled, AclResources, Principal, consumed};
 use crate::request_error::{RequestError, forbidden};
 
@@ -148,8 +147,7 @@ pub(crate) fn check(
             ),
         ));
     }
-    let is_forwarded = request.header.flag & FLAG_FORWARDED != 0;
-    let filter = subscription(broker, connection, header, config, is_forwarded)?;
+    let filter = subscription(broker, connection, header, config)?;
     let queue = match topic.queue(&broker.store, header.queue_id) {
         Some(Ok(queue)) => Arc::clone(queue),
         Some(Err(error)) => {
@@ -234,12 +232,36 @@ fn has_skipped(broker: &BrokerState, header: &PullHeader<'_>, filter: &Subscript
             .is_some_and(|members| !members.is_pull() && !members.is_broadcasting())
 }
 
+/// Adds the subscription from the consumer's heartbeats to a pull that is forwarded, if this broker
+/// would accept the pull. A master that has just started may get no heartbeat for 30 s.
+pub(crate) fn add_subscription(
+    broker: &BrokerState,
+    connection: &Connection,
+    header: &PullHeader<'_>,
+    pull: RemotingCommand,
+) -> RemotingCommand {
+    let members = broker.clients.consumers.group(&header.consumer_group);
+    match members.and_then(|members| members.subscription(&header.topic)) {
+        Some(known)
+            if header.sys_flag & flag::SUBSCRIPTION == 0
+                && subscription(broker, connection, header, &broker.node.config()).is_ok() =>
+        {
+            pull.with_ext(
+                "sysFlag",
+                (header.sys_flag | flag::SUBSCRIPTION).to_string(),
+            )
+            .with_ext("subscription", &known.sub_string)
+            .with_ext("expressionType", &known.expression_type)
+        }
+        _ => pull,
+    }
+}
+
 fn subscription(
     broker: &BrokerState,
     connection: &Connection,
     header: &PullHeader<'_>,
     config: &BrokerConfig,
-    is_forwarded: bool,
 ) -> Result<SubscriptionFilter, RequestError> {
     let group = &*header.consumer_group;
     if header.sys_flag & flag::SUBSCRIPTION != 0 {
@@ -253,15 +275,6 @@ fn subscription(
         return of_request(broker, config, kind, header.subscription.as_deref());
     }
     let Some(members) = broker.clients.consumers.group(group) else {
-        // A new master may have started after the consumer's last heartbeat, and the next one comes
-        // in up to 30 s. Clients check tags themselves, because hashes can collide.
-        let groups = &broker.metadata.groups;
-        if is_forwarded
-            && header.expression_type.as_deref() == Some(TAG)
-            && !groups.is_forbidden(group, &header.topic, READ_FORBIDDEN_BIT)
-        {
-            return Ok(SubscriptionFilter::All);
-        }
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
             "the consumer's group info not exist",

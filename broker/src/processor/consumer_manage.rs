@@ -2,7 +2,7 @@
 //! (41, 42).
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 use broker_core::metadata::offset::OffsetCommitOutcome;
@@ -20,6 +20,9 @@ use crate::ha::metadata_sync;
 use crate::messaging::worker::run_blocking;
 use crate::messaging::{leases, pop_request};
 
+/// How long a master that may have been replaced renews locks. Its consumers trust them for 30 s
+/// more, and its successor keeps them for 60 s.
+const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
 /// The only member of a group during a forced rebalance. Clients ignore an empty list.
 const NO_MEMBER: &str = "forced-rebalance";
 
@@ -249,6 +252,19 @@ pub(crate) fn get_earliest_msg_storetime(
         .with_ext("timestamp", timestamp.to_string()))
 }
 
+/// Whether no other master of this group can have been elected for long. In controller mode, one
+/// that is cut off keeps its role.
+fn still_leads(broker: &BrokerState, term: u64, era: u64) -> bool {
+    let since = broker
+        .node
+        .clock
+        .monotonic()
+        .saturating_sub(MAX_UNCONFIRMED_RENEWALS);
+    broker.state_log.is_writer()
+        && broker.acks.epoch() == era
+        && (broker.election.get()).is_none_or(|election| election.member().has_led_at(term, since))
+}
+
 /// LOCK_BATCH_MQ (41). Consumers trust a lock for 30 s. So in a group that elects its master, a new
 /// lock is granted only when the next master would know it.
 pub(crate) async fn lock_batch_mq(
@@ -257,7 +273,8 @@ pub(crate) async fn lock_batch_mq(
 ) -> RequestHandlerResult {
     let lock: LockBatchRequestBody = body(&request)?;
     let era = broker.acks.epoch();
-    if broker.node.role.current().term != 0 {
+    let term = broker.node.role.current().term;
+    if term != 0 {
         pop_request::on_master(&broker)?;
     }
     let locked = broker.clients.locks.try_lock_batch(
@@ -266,6 +283,9 @@ pub(crate) async fn lock_batch_mq(
         &lock.client_id,
         broker.node.clock.monotonic(),
     );
+    if term != 0 && !still_leads(&broker, term, era) {
+        return Err(DurabilityError::Unconfirmed.into());
+    }
     if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
             broker.state_log.flush().map_err(DurabilityError::from)?;

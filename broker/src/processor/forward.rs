@@ -16,12 +16,13 @@ use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
 use super::routes::RequestDispatchEntry;
-use super::{MIN_REQUEST_WEIGHT, pop, respond_inline};
-use crate::authorization::Principal;
+use super::{MIN_REQUEST_WEIGHT, access, pop, respond_inline};
+use crate::authorization::{Authorizer, Principal};
 use crate::messaging::forward::{
     FLAG_FORWARDED, FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM,
     MasterLink, RequestForwarder, is_poll,
 };
+use crate::messaging::subscription;
 use crate::request_error::busy;
 
 /// How long a client has for a request of the master; as long as the master waits.
@@ -172,7 +173,19 @@ fn forward(
     request: &RemotingRequestView<'_>,
     memory: MemoryReservation,
 ) {
-    let (command, reply) = (request.to_command(), request.reply_key());
+    let (mut command, reply) = (request.to_command(), request.reply_key());
+    if matches!(command.code, code::PULL_MESSAGE | code::LITE_PULL_MESSAGE)
+        && let Ok(pull) = PullHeader::parse(&request.header)
+    {
+        command = subscription::add_subscription(broker, connection, &pull, command);
+    }
+    // While access control is turned on, the master may ask for a user before this broker does.
+    let is_signed = principal.user().is_none() && command.ext("AccessKey").is_some();
+    let signer = (is_signed
+        .then(|| Authorizer::while_permissive(broker))
+        .flatten())
+    .and_then(|guard| access::authenticate(&guard, connection, &mut None, request).ok());
+    let principal = signer.as_ref().unwrap_or(principal);
     let (code, empty) = (command.code, empty_poll_response(&command));
     let in_flight = if is_poll(code) { 0 } else { request.frame_len };
     connection.begin_waiting(in_flight);

@@ -86,6 +86,7 @@ pub(super) fn send(
         Err(SendRejection::Refused(refused)) => {
             if refused.is_not_master
                 && broker.node.role.current().term != 0
+                && !broker.clients.forwarding.is_last_master()
                 && let Some(delay) = local.forwarder.hold()
             {
                 return connection.defer_request(delay);

@@ -535,10 +535,13 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         eventually("a follower copies the tables", async || {
             let topic = admin.topic_config(address, "Made").await;
             let groups = admin.subscription_groups(address).await;
-            let offset = admin.consumer_offset(address, GROUP, "Made", 1).await;
+            // The query for one offset would be forwarded to the leader.
+            let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET);
+            let all = client.invoke(address, all, CALL_LIMIT).await.unwrap();
+            let all = protocol::json::parse(&all.body).unwrap_or_default();
             matches!(topic, Ok(Some(t)) if t.read_queue_nums == 3)
                 && groups.is_ok_and(|g| g.subscription_group_table.contains_key(GROUP))
-                && matches!(offset, Ok(Some(CONSUMED)))
+                && all["offsetTable"][format!("Made@{GROUP}")]["1"] == CONSUMED
         })
         .await;
     }

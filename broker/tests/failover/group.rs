@@ -75,6 +75,12 @@ impl FailoverGroup {
         }
     }
 
+    /// Lets this client make the administrative requests.
+    pub(crate) fn sign_with(&mut self, client: RemotingClient) {
+        let admin = AdminClient::new(client, self.names.address().to_string());
+        self.admin = admin.with_timeout(TIMEOUT);
+    }
+
     pub(crate) fn start_all(&mut self) {
         let stopped = self.members.iter_mut().filter(|member| !member.runs());
         stopped.for_each(TestMember::start);

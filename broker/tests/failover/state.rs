@@ -1,9 +1,11 @@
 //! What a group keeps and refuses when its master changes.
 
 use std::fs;
+use std::sync::Arc;
 
-use harness::{eventually, request, send_request};
+use harness::{TIMEOUT, eventually, pull_request, request, send_request};
 use protocol::{request_code as code, response_code};
+use remoting::RemotingClient;
 use rustix::process::Signal;
 
 use crate::common::load::{QUEUES, TOPIC, read_all};
@@ -180,5 +182,49 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
             }
         }
     }
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_refuses_nothing_yet_forwards_user_and_subscription() {
+    let dir = tempfile::tempdir().unwrap();
+    let account = r#"{"accessKey":"brokers","secretKey":"secret-of-brokers"}"#;
+    let config = format!("{PREFERRED}innerClientAuthenticationCredentials={account}\n");
+    let mut group = FailoverGroup::prepare(dir.path(), 2, &config).await;
+    let conf = &group.members[0].conf;
+    let enforcing = fs::read_to_string(conf).unwrap() + "authenticationEnabled=true\n";
+    fs::write(conf, enforcing).unwrap();
+    let credentials = Arc::new(serde_json::from_str(account).unwrap());
+    let signed = RemotingClient::default().signed_as(Some(credentials));
+    group.sign_with(signed.clone());
+    group.start_all();
+    group.settled().await;
+    group.admin.promote(GROUP, Some(1), false).await.unwrap();
+    assert_eq!(group.settled().await, 0);
+
+    let call = async |request| {
+        let response = signed.invoke(&group.members[1].address, request, TIMEOUT);
+        let response = response.await.unwrap();
+        assert!(response.is_success(), "{:?}", response.remark);
+        response
+    };
+    let tagged = |tag| send_request(TOPIC, 0, 4, &format!("TAGS\u{1}{tag}\u{2}"), b"body");
+    call(tagged("unwanted")).await;
+    call(tagged("subscribed")).await;
+    assert!(!group.client(1).send(tagged("unsigned")).await.is_success());
+
+    // The master has had no heartbeat of this consumer.
+    let subscription = format!(r#"{{"topic":"{TOPIC}","subString":"subscribed"}}"#);
+    let consumer =
+        format!(r#"{{"groupName":"{CONSUMERS}","subscriptionDataSet":[{subscription}]}}"#);
+    let heartbeat = format!(r#"{{"clientID":"c","consumerDataSet":[{consumer}]}}"#);
+    let name = format!(r#"{{"groupName":"{CONSUMERS}"}}"#);
+    call(request(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &[]).with_body(name)).await;
+    call(request(code::HEART_BEAT, &[]).with_body(heartbeat)).await;
+    // Only a master gets pulls with an offset to commit.
+    let pull = pull_request(CONSUMERS, TOPIC, 0, 0, "*", 0).with_ext("sysFlag", "1");
+    let pulled = call(pull).await.body;
+    let pulled = String::from_utf8_lossy(&pulled);
+    assert!(pulled.contains("subscribed") && !pulled.contains("unwanted"));
     group.end().await;
 }

@@ -254,6 +254,12 @@ impl GroupMember {
         self.tracker.as_mut().filter(|_| is_current)
     }
 
+    /// Whether this is the master of the epoch, and nobody can have replaced it before `time`.
+    pub fn has_led_at(&mut self, epoch: u64, time: Duration) -> bool {
+        let marks = self.tracker(epoch).map(|tracker| tracker.marks(1));
+        marks.is_some_and(|marks| marks.confirm == u64::MAX || marks.lease_until > Some(time))
+    }
+
     /// Ends the leadership of this epoch for good, so that the controller elects another master.
     pub fn resign(&mut self, epoch: u64) {
         if self.assignment() == Assignment::Lead(epoch) {

@@ -1,6 +1,7 @@
 //! What a member of a group knows about the requests that it forwards to its master.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -19,6 +20,7 @@ pub struct ForwardingState {
     unanswered: Arc<()>,
     times: Mutex<ForwardingTimes>,
     is_closed: watch::Sender<bool>,
+    is_last_master: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +70,16 @@ impl ForwardingState {
         let times = self.times.lock();
         times.last_tick.is_some_and(|last| now > last + FREEZE)
             || times.woke_up.is_some_and(|at| now < at + BACKLOG_TIME)
+    }
+
+    /// Notes whether this broker, which stops, is still master because nobody could take over.
+    pub fn set_last_master(&self, is_last: bool) {
+        self.is_last_master.store(is_last, Ordering::Release);
+    }
+
+    /// Whether it is so. No request then needs to wait for a successor.
+    pub fn is_last_master(&self) -> bool {
+        self.is_last_master.load(Ordering::Acquire)
     }
 
     /// Ends the forwarding, because the broker stops.

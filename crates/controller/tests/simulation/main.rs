@@ -114,8 +114,15 @@ fn a_killed_master_is_replaced_at_once_and_a_silent_one_after_the_timeout() {
         world.run(SECOND * 3 / 10);
         assert_eq!(world.master(), Some(slave));
         assert_eq!(world.settle(), slave, "there is no change back");
+        let epoch = world.state().epoch;
+        let has_led = |world: &mut World| {
+            let member = &mut world.processes[slave].as_mut().unwrap().member;
+            member.has_led_at(epoch, world.now)
+        };
         world.isolate(slave);
+        assert!(has_led(&mut world));
         world.run(SECOND * 3 / 2);
+        assert!(!has_led(&mut world), "its lease ends before the election");
         assert_eq!(world.master(), Some(slave));
         world.run(SECOND);
         assert_eq!(world.master(), Some(master));
