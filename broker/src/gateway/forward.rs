@@ -10,7 +10,6 @@ use grpc::message::{Message, SendResultEntry, Status, message_type};
 use protocol::header::SendMessageRequestHeader;
 use protocol::message::MessageId;
 use protocol::{RemotingCommand, request_code};
-use remoting::Connection;
 
 use super::messages::TransactionId;
 use super::producer::check_message;
@@ -18,7 +17,8 @@ use super::session::GrpcSession;
 use super::{GrpcGateway, topic_of};
 use crate::authorization::Principal;
 use crate::messaging::forward::{
-    ForwardDecision, ForwardPolicy, ForwardedClient, MasterLink, is_serving_master,
+    ForwardDecision, ForwardPolicy, ForwardedClient, MasterLink, MasterRequestHandler,
+    is_serving_master,
 };
 use crate::request_error::RequestError;
 
@@ -27,7 +27,7 @@ impl ForwardedClient for Arc<GrpcSession> {
         GrpcSession::id(self)
     }
 
-    fn request_handler(&self) -> Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync> {
+    fn request_handler(&self) -> MasterRequestHandler {
         let session = Arc::downgrade(self);
         Box::new(move |_, request| {
             if request.code == request_code::CHECK_TRANSACTION_STATE

@@ -81,13 +81,16 @@ pub(crate) enum ForwardDecision {
     Refuse(RequestError),
 }
 
+/// Gets a request of the master to a client, with the connection for the response.
+pub(crate) type MasterRequestHandler = Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
+
 /// The client for which requests are forwarded.
 pub(crate) trait ForwardedClient {
     /// Its id in the tables of clients.
     fn id(&self) -> u64;
 
     /// Makes the receiver of the master's requests to the client.
-    fn request_handler(&self) -> Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
+    fn request_handler(&self) -> MasterRequestHandler;
 }
 
 /// Decides about the requests of one client.

@@ -20,7 +20,7 @@ use super::{MIN_REQUEST_WEIGHT, access, pop, respond_inline};
 use crate::authorization::{Authorizer, Principal};
 use crate::messaging::forward::{
     FLAG_FORWARDED, FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM,
-    MasterLink, RequestForwarder, is_poll,
+    MasterLink, MasterRequestHandler, RequestForwarder, is_poll,
 };
 use crate::messaging::subscription;
 use crate::request_error::busy;
@@ -35,7 +35,7 @@ impl ForwardedClient for Arc<Connection> {
         Connection::id(self)
     }
 
-    fn request_handler(&self) -> Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync> {
+    fn request_handler(&self) -> MasterRequestHandler {
         let client = Arc::clone(self);
         Box::new(move |master, request| {
             if client.is_congested() {

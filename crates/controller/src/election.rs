@@ -201,13 +201,12 @@ impl Controller {
             report.id = same.map_or_else(next, |(id, _)| *id);
         }
         let id = report.id;
+        let is_same = |old: &MemberSession| old.report.session == report.session;
         match members.get(&id) {
-            Some(old) if old.report.session == report.session => {
-                if old.report.sequence > report.sequence {
-                    return Err(HeartbeatError::Outdated);
-                }
+            Some(old) if is_same(old) && old.report.sequence > report.sequence => {
+                return Err(HeartbeatError::Outdated);
             }
-            Some(old) if old.is_alive(now) => {
+            Some(old) if !is_same(old) && old.is_alive(now) => {
                 let address = old.report.addresses.for_brokers.clone();
                 return Err(HeartbeatError::DuplicateId { id, address });
             }
