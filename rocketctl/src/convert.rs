@@ -1,6 +1,7 @@
 //! `rocketctl convert`: makes a RocketCluster of the `Broker` and `NameService` objects of
 //! apache/rocketmq-operator, or of StatefulSets that run Apache RocketMQ, and says what is lost.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
@@ -83,7 +84,7 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
     for (kind, sentence) in [
         (
             "Controller",
-            "the groups elect their masters themselves, without a controller",
+            "the name servers elect the masters (spec.broker.failover)",
         ),
         (
             "Console",
@@ -114,13 +115,32 @@ fn number(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
+/// Who chooses the master of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum MasterElection {
+    #[default]
+    None,
+    DLedger,
+    Controller,
+}
+
+/// Keys of controller mode that `spec.mode` and `spec.broker.failover` replace.
+const CONTROLLER_KEYS: [&str; 6] = [
+    "enableControllerMode",
+    "controllerAddr",
+    "totalReplicas",
+    "allAckInSyncStateSet",
+    "inSyncReplicas",
+    "minInSyncReplicas",
+];
+
 /// What is known of the old brokers, whoever ran them.
 #[derive(Default)]
 struct ClusterToConvert<'a> {
     name: String,
     groups: i64,
     slaves: i64,
-    elects: bool,
+    election: MasterElection,
     /// The old operator says SYNC or ASYNC, and otherwise the files do.
     waits_for_slaves: Option<bool>,
     /// Text of broker.conf.
@@ -147,8 +167,18 @@ impl ClusterToConvert<'_> {
                 }
             }
         }
-        let (mode, replicas) = match (self.elects, self.slaves) {
-            (true, slaves) => {
+        let mut failover = None;
+        let (mode, replicas) = match (self.election, self.slaves) {
+            (MasterElection::Controller, slaves) => {
+                let (mode, settings) = self.failover(&mut config, waits == Some(true));
+                failover = Some(settings);
+                if slaves == 0 {
+                    self.lost
+                        .push("each group gets a slave, which failover needs".to_owned());
+                }
+                (mode, slaves.max(1) + 1)
+            }
+            (MasterElection::DLedger, slaves) => {
                 // A majority needs an odd number of members.
                 let members = ((slaves + 1) | 1).clamp(3, 9);
                 if members != slaves + 1 {
@@ -159,20 +189,56 @@ impl ClusterToConvert<'_> {
                 }
                 ("dledger", members)
             }
-            (false, 0) if self.groups == 1 => ("single-master", 1),
-            (false, 0) => ("multi-master", 1),
-            (false, slaves) if waits == Some(true) => ("2m-2s-sync", slaves + 1),
-            (false, slaves) => ("2m-2s-async", slaves + 1),
+            (MasterElection::None, 0) if self.groups == 1 => ("single-master", 1),
+            (MasterElection::None, 0) => ("multi-master", 1),
+            (MasterElection::None, slaves) if waits == Some(true) => ("2m-2s-sync", slaves + 1),
+            (MasterElection::None, slaves) => ("2m-2s-async", slaves + 1),
         };
         let broker = json!({"groups": self.groups, "replicasPerGroup": replicas, "config": config});
         let mut spec = Map::new();
         spec.insert("mode".to_owned(), mode.into());
         spec.insert("broker".to_owned(), broker);
+        if let Some(failover) = failover {
+            spec["broker"]["failover"] = failover;
+        }
         spec
     }
 
-    fn converted(self, spec: Map<String, Value>) -> ConvertedCluster {
+    /// Takes the keys of controller mode out of `config`. Returns the mode and
+    /// `spec.broker.failover` that mean the same to our broker.
+    fn failover(
+        &mut self,
+        config: &mut Map<String, Value>,
+        is_sync_master: bool,
+    ) -> (&'static str, Value) {
+        let value = |key: &str| config.get(key).and_then(Value::as_str);
+        let is_several = |key| value(key).and_then(|n| n.parse::<i64>().ok()) > Some(1);
+        let waited = value("allAckInSyncStateSet") == Some("true") || is_several("inSyncReplicas");
+        let durability = if is_several("minInSyncReplicas") {
+            "Required"
+        } else {
+            "Preferred"
+        };
+        config.retain(|key, _| !CONTROLLER_KEYS.contains(&key.as_str()));
+        if !waited && !is_sync_master {
+            return ("2m-2s-async", json!({}));
+        }
+        if !waited {
+            self.lost.push("sends now wait for a slave; in Apache's controller mode, SYNC_MASTER alone does not make them wait".to_owned());
+        }
+        ("2m-2s-sync", json!({"dataDurability": durability}))
+    }
+
+    fn converted(self, mut spec: Map<String, Value>) -> ConvertedCluster {
         let mut lost = self.lost;
+        if self.election == MasterElection::Controller {
+            let before = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
+            let replicas = if before >= 5 { 5 } else { 3 };
+            if before != 0 && before != replicas {
+                lost.push(format!("{before} name servers become {replicas}, because they elect the masters by majority"));
+            }
+            add(&mut spec, "nameServer", "replicas", Some(replicas.into()));
+        }
         let mut name = self.name.to_ascii_lowercase().replace(['.', '_'], "-");
         name.truncate(MAX_NAME_LENGTH);
         if !name.starts_with(|c: char| c.is_ascii_lowercase()) {
@@ -281,7 +347,10 @@ fn convert_broker(
         name: name.to_owned(),
         groups: number(&spec["size"]).max(1),
         slaves: number(&spec["replicaPerGroup"]),
-        elects: spec["clusterMode"] == "CONTROLLER",
+        election: match spec["clusterMode"].as_str() {
+            Some("CONTROLLER") => MasterElection::Controller,
+            _ => MasterElection::None,
+        },
         waits_for_slaves: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
         ..ClusterToConvert::default()
     };
@@ -347,6 +416,7 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
         name: name_of(first).to_owned(),
         ..ClusterToConvert::default()
     };
+    let mut names = BTreeSet::new();
     for set in brokers {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
         let files = files_of(
@@ -363,27 +433,34 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
                 })
                 .map(|value| value.trim().to_owned())
         };
-        old.elects |= value("enableDLegerCommitLog").as_deref() == Some("true");
-        if value("brokerRole").as_deref() == Some("SLAVE") {
+        for (key, election) in [
+            ("enableDLegerCommitLog", MasterElection::DLedger),
+            ("enableControllerMode", MasterElection::Controller),
+        ] {
+            if value(key).as_deref() == Some("true") {
+                old.election = election;
+            }
+        }
+        // With elections the configured role means nothing.
+        if old.election == MasterElection::None && value("brokerRole").as_deref() == Some("SLAVE") {
             old.slaves += replicas;
             continue;
         }
         old.groups += replicas;
-        if let Some(name) = value("brokerName") {
+        if let Some(name) = value("brokerName").filter(|name| names.insert(name.clone())) {
             old.lost.push(format!("the broker name {name} becomes {}-0 and so on: consumers of the old brokers' last messages need the old cluster until they have read them", name_of(first)));
         }
         if old.files.is_empty() {
             old.files = files;
         }
     }
-    if old.elects {
-        // All members of a group are in one StatefulSet or in several; their number is that of all
-        // brokers.
-        (old.groups, old.slaves) = (1, old.groups + old.slaves - 1);
-    } else {
-        old.groups = old.groups.max(1);
-        old.slaves = (old.slaves + old.groups - 1) / old.groups;
+    if old.election != MasterElection::None {
+        // The members of a group are in one StatefulSet or in several, and have the same name.
+        let groups = i64::try_from(names.len()).unwrap_or(1).max(1);
+        (old.groups, old.slaves) = (groups, (old.groups + old.slaves - groups).max(0));
     }
+    old.groups = old.groups.max(1);
+    old.slaves = (old.slaves + old.groups - 1) / old.groups;
     let mut new = old.spec();
     add(
         &mut new,
@@ -502,6 +579,55 @@ mod tests {
         );
     }
 
+    /// Two groups with a StatefulSet of three brokers each, and one name server.
+    fn two_groups(keys: &str) -> Value {
+        let set = |name: &str, replicas: u8, program: &str| {
+            format!(
+                "---\n{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: {name}}}, spec: {{replicas: {replicas}, \
+                 template: {{spec: {{containers: [{{command: [{program}]}}], volumes: [{{configMap: {{name: {name}}}}}]}}}}}}}}\n"
+            )
+        };
+        let mut text = set("names", 1, "mqnamesrv");
+        for name in ["a", "b"] {
+            let conf = format!("brokerName={name} {keys}").replace(' ', "\\n");
+            text += &set(name, 3, "mqbroker");
+            text += &format!(
+                "---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{broker.conf: \"{conf}\"}}}}\n"
+            );
+        }
+        let spec = converted(&text).cluster["spec"].take();
+        let broker = &spec["broker"];
+        assert_eq!(
+            (&broker["groups"], &broker["replicasPerGroup"]),
+            (&json!(2), &json!(3))
+        );
+        assert_eq!(broker["config"], json!({}));
+        spec
+    }
+
+    #[test]
+    fn controller_mode_becomes_failover_with_the_same_durability() {
+        let sync = |durability| ("2m-2s-sync", json!({"dataDurability": durability}));
+        for (keys, (mode, failover)) in [
+            ("", ("2m-2s-async", json!({}))),
+            ("allAckInSyncStateSet=true", sync("Preferred")),
+            ("inSyncReplicas=2 minInSyncReplicas=2", sync("Required")),
+        ] {
+            let spec = two_groups(&format!(
+                "enableControllerMode=true controllerAddr=c:9878 brokerId=-1 brokerRole=SLAVE {keys}"
+            ));
+            assert_eq!(spec["mode"], mode, "{keys}");
+            assert_eq!(spec["broker"]["failover"], failover, "{keys}");
+            assert_eq!(spec["nameServer"]["replicas"], 3);
+        }
+    }
+
+    #[test]
+    fn dledger_groups_are_told_apart_by_their_names() {
+        let spec = two_groups("enableDLegerCommitLog=true dLegerSelfId=n0");
+        assert_eq!(spec["mode"], "dledger");
+    }
+
     #[test]
     fn modes() {
         for (fields, mode, replicas) in [
@@ -509,14 +635,14 @@ mod tests {
             ("size: 3, replicaPerGroup: 0", "multi-master", 1),
             ("size: 1, replicaPerGroup: 2", "2m-2s-async", 3),
             (
-                "size: 1, replicaPerGroup: 1, clusterMode: CONTROLLER",
-                "dledger",
-                3,
+                "size: 1, replicaPerGroup: 0, clusterMode: CONTROLLER",
+                "2m-2s-async",
+                2,
             ),
             (
-                "size: 1, replicaPerGroup: 4, clusterMode: CONTROLLER",
-                "dledger",
-                5,
+                "size: 1, replicaPerGroup: 2, clusterMode: CONTROLLER, replicationMode: SYNC",
+                "2m-2s-sync",
+                3,
             ),
         ] {
             let text = format!(
