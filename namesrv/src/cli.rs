@@ -35,6 +35,15 @@ struct NamesrvArgs {
 
 /// `args` with the program's name first. Exit code: 0 done, 1 failed, 2 wrong use.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    launch(args, false)
+}
+
+/// The same for `mqcontroller`, which serves no routes.
+pub fn controller_main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    launch(args, true)
+}
+
+fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> ExitCode {
     let line = match jvm_args::read(args, |name| std::env::var(name).ok()) {
         Ok(line) => line,
         Err(e) => return failed(&e),
@@ -85,20 +94,30 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => return failed(&format!("cannot start threads: {e}")),
     };
-    match runtime.block_on(run(config)) {
+    match runtime.block_on(run(config, only_controller)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => failed(&e),
     }
 }
 
-async fn run(config: NamesrvConfig) -> Result<(), Box<dyn std::error::Error>> {
+async fn run(
+    config: NamesrvConfig,
+    only_controller: bool,
+) -> Result<(), Box<dyn std::error::Error>> {
     // This comes before the line of success, because a script may send the signal as soon as it
     // reads that line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let server = NameServer::start(config).await?;
+    let (name, server) = if only_controller {
+        (
+            "Controller Server",
+            NameServer::start_controller(config).await?,
+        )
+    } else {
+        ("Name Server", NameServer::start(config).await?)
+    };
     println!(
-        "The Name Server boot success. serializeType=JSON, address {}",
+        "The {name} boot success. serializeType=JSON, address {}",
         server.address()
     );
     tokio::select! {

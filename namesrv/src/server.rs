@@ -89,6 +89,18 @@ impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
+        Self::start_as(config, true)
+    }
+
+    /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
+    /// of its port.
+    pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
+        config.enable_controller_in_namesrv = true;
+        config.external_listen_port = 0;
+        Self::start_as(config, false)
+    }
+
+    fn start_as(config: NamesrvConfig, serves_routes: bool) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
             .parse()
@@ -111,7 +123,9 @@ impl NameServer {
             ..defaults
         };
         let kv = KvConfigManager::load(&config.kv_config_path)?;
-        let (listener, address) = bind(SocketAddr::new(ip, config.listen_port), "listenPort")?;
+        let address = SocketAddr::new(ip, config.listen_port);
+        let main = serves_routes.then(|| bind(address, "listenPort"));
+        let (listener, bound) = main.transpose()?.unzip();
         let external = match config.external_listen_port {
             0 => None,
             port => Some(bind(SocketAddr::new(ip, port), "externalListenPort")?.0),
@@ -166,7 +180,10 @@ impl NameServer {
                 }
             })
         };
-        let mut tasks = vec![accept(listener, false)];
+        let address = bound
+            .or(controller.as_ref().map(|c| c.0))
+            .unwrap_or(address);
+        let mut tasks = Vec::from_iter(listener.map(|listener| accept(listener, false)));
         tasks.extend(external.map(|listener| accept(listener, true)));
         tasks.push(tokio::spawn(
             state.clone().run_unregistrations(waiting, shutdown.clone()),

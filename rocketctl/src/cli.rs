@@ -92,6 +92,9 @@ enum Command {
     /// Run a name server: `rocketctl mqnamesrv -h`
     #[command(name = "mqnamesrv", disable_help_flag = true)]
     NameServer(#[command(flatten)] PassthroughArgs),
+    /// Run a controller without a name server: `rocketctl mqcontroller -c FILE`
+    #[command(name = "mqcontroller", disable_help_flag = true)]
+    Controller(#[command(flatten)] PassthroughArgs),
     /// Run a broker: `rocketctl mqbroker -h`
     #[command(name = "mqbroker", disable_help_flag = true)]
     Mqbroker(#[command(flatten)] PassthroughArgs),
@@ -277,6 +280,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         // `MulticallProgram::pick` handles these commands. They only get here if options come
         // before the command's name.
         Command::NameServer(_)
+        | Command::Controller(_)
         | Command::Mqbroker(_)
         | Command::Mqadmin(_)
         | Command::Plugin(_)

@@ -12,7 +12,7 @@ const GROUPS: [(&str, &str); 5] = [
     ),
     (
         "Programs of Apache RocketMQ",
-        "mqadmin mqnamesrv mqbroker mqshutdown",
+        "mqadmin mqnamesrv mqcontroller mqbroker mqshutdown",
     ),
     (
         "Other commands",

@@ -1,5 +1,5 @@
-//! Runs `rocketctl` as one of the servers, `mqnamesrv` or `mqbroker`, or as `mqshutdown`, which
-//! stops servers that were started without `rocketctl up`.
+//! Runs `rocketctl` as one of the servers, `mqnamesrv`, `mqcontroller` or `mqbroker`, or as
+//! `mqshutdown`, which stops servers that were started without `rocketctl up`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -14,6 +14,7 @@ use crate::state::SUPERVISED;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MulticallProgram {
     NameServer,
+    Controller,
     Broker,
     Shutdown,
     /// mqadmin, whose commands are translated into those of `rocketctl`.
@@ -26,6 +27,7 @@ impl MulticallProgram {
     fn from_name(name: &OsStr) -> Option<Self> {
         match name.to_str()? {
             "mqnamesrv" => Some(Self::NameServer),
+            "mqcontroller" => Some(Self::Controller),
             "mqbroker" => Some(Self::Broker),
             "mqshutdown" => Some(Self::Shutdown),
             "mqadmin" | "admin" => Some(Self::Admin),
@@ -54,6 +56,7 @@ impl MulticallProgram {
         }
         match self {
             Self::NameServer => namesrv::cli::main(args.iter().cloned()),
+            Self::Controller => namesrv::cli::controller_main(args.iter().cloned()),
             Self::Broker => broker::cli::main(args.iter().cloned()),
             // Their arguments were parsed before.
             Self::Admin | Self::Plugin => ExitCode::FAILURE,
@@ -92,10 +95,11 @@ fn shutdown(args: &[OsString]) -> Result<()> {
     let wanted = match args.get(1).and_then(|a| a.to_str()) {
         Some("namesrv") => "mqnamesrv",
         Some("broker") => "mqbroker",
-        Some(other @ ("proxy" | "controller" | "brokercontainer")) => {
+        Some("controller") => "mqcontroller",
+        Some(other @ ("proxy" | "brokercontainer")) => {
             bail!("No {other} running: this distribution has none.")
         }
-        _ => bail!("usage: mqshutdown namesrv | broker"),
+        _ => bail!("usage: mqshutdown namesrv | broker | controller"),
     };
     let (mut stopped, mut supervised) = (0, 0);
     for entry in std::fs::read_dir("/proc")

@@ -1027,6 +1027,47 @@ fn whoever_reads_the_output_may_stop_early() {
     );
 }
 
+/// The files have the keys of `conf/controller/cluster-3n-independent` in Apache's distribution.
+/// They name neither a `listenPort` nor a directory.
+#[tokio::test]
+async fn three_controllers_without_name_servers_elect_a_leader() {
+    struct Controller(std::process::Child);
+    impl Drop for Controller {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+    let f = LocalClusterFixture::new();
+    let ports = harness::free_ports(3);
+    let peers = [0, 1, 2].map(|n| format!("n{n}-127.0.0.1:{}", ports[n]));
+    let _controllers = [0, 1, 2].map(|n| {
+        let file = f.directory.path().join(format!("controller-n{n}.conf"));
+        let text = format!(
+            "controllerDLegerGroup = group1\ncontrollerDLegerPeers = {}\ncontrollerDLegerSelfId = n{n}\n",
+            peers.join(";")
+        );
+        std::fs::write(&file, text).unwrap();
+        let mut command = f.command(&["mqcontroller", "-c", file.to_str().unwrap()]);
+        command
+            .env("HOME", f.directory.path())
+            .env("ROCKETMQ_BIND_ADDRESS", "127.0.0.1")
+            .env("ROCKETMQ_HTTP_PORT", "0");
+        let silent = command.stdout(Stdio::null()).stderr(Stdio::null());
+        Controller(silent.spawn().unwrap())
+    });
+    let admin = admin::AdminClient::new(remoting::RemotingClient::default(), "");
+    for port in ports {
+        harness::eventually("each controller knows a leader", async || {
+            let code = protocol::request_code::CONTROLLER_GET_METADATA_INFO;
+            let request = protocol::RemotingCommand::request(code);
+            let response = admin.call(&format!("127.0.0.1:{port}"), request).await;
+            response.is_ok_and(|r| r.ext("controllerLeaderId").is_some_and(|id| !id.is_empty()))
+        })
+        .await;
+    }
+}
+
 #[test]
 fn it_is_the_servers_by_its_first_argument_or_its_name() {
     let f = LocalClusterFixture::new();

@@ -45,6 +45,7 @@ const JVM: &[&str] = &[
 const LOG_CONFIGS: &[&str] = &[
     "logback_broker.xml",
     "rmq.broker.logback.xml",
+    "rmq.namesrv.logback.xml",
     "logback_tools.xml",
     "rmq.tools.logback.xml",
 ];
@@ -132,11 +133,16 @@ impl MixedCluster {
     }
 
     pub(crate) fn start_java(&self, version: &str, conf: &Path) -> ServerProcess {
+        self.start_class(version, "org.apache.rocketmq.broker.BrokerStartup", conf)
+    }
+
+    pub(crate) fn start_java_name_server(&self, version: &str, conf: &Path) -> ServerProcess {
+        self.start_class(version, "org.apache.rocketmq.namesrv.NamesrvStartup", conf)
+    }
+
+    fn start_class(&self, version: &str, class: &str, conf: &Path) -> ServerProcess {
         let mut command = self.java(&format!("servers-{version}"));
-        command
-            .arg("org.apache.rocketmq.broker.BrokerStartup")
-            .arg("-c")
-            .arg(conf);
+        command.arg(class).arg("-c").arg(conf);
         ServerProcess::start(command, conf)
     }
 

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script
 
 mod cluster;
+mod controller_mode;
 mod migration;
 mod mixed_replication;
 mod pops;
@@ -53,6 +54,13 @@ async fn run() {
         name.contains(&only)
             .then(|| MixedCluster::new(name, number, &jars))
     };
+    // The longest one begins first.
+    if let Some(scene) = scene("a 5.3.3 group in controller mode is taken over and given back") {
+        scenarios.push((
+            scene.name.clone(),
+            in_turn(Box::pin(controller_mode::taken_over(scene))),
+        ));
+    }
     for version in ["4.9.7", "5.3.3"] {
         if let Some(scene) = scene(&format!("our slave follows a {version} master")) {
             scenarios.push((

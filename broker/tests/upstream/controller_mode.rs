@@ -1,0 +1,167 @@
+//! A group in Apache's controller mode is taken over with its configuration files and stores, and
+//! given back.
+
+use std::fs;
+use std::path::PathBuf;
+
+use namesrv::{NameServer, NamesrvConfig};
+use protocol::controller::GroupStatus;
+use protocol::{RemotingCommand, json, request_code};
+
+use crate::cluster::*;
+
+const VERSION: &str = "5.3.3";
+const BROKER_NAME: &str = "broker-a";
+/// Messages of each master: more than two log files.
+const MESSAGES: i32 = 150;
+
+/// The files have the keys of `conf/controller/quick-start` in Apache's distribution, and those for
+/// the addresses and small files of a test.
+struct ControllerGroup {
+    scene: MixedCluster,
+    controller: String,
+    name_server_conf: PathBuf,
+    addresses: [String; 2],
+    confs: [PathBuf; 2],
+}
+
+impl ControllerGroup {
+    fn new(scene: MixedCluster) -> Self {
+        let dir = scene.directory.path();
+        let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
+        let (name_server, controller) = (scene.java_address(), scene.java_address());
+        let name_server_conf = dir.join("namesrv.conf");
+        let text = format!(
+            "<!--\n  a comment that is not one, as in the files for three name servers\n  -->\n\
+             enableControllerInNamesrv = true\ncontrollerDLegerGroup = group1\n\
+             controllerDLegerPeers = n0-{controller}\ncontrollerDLegerSelfId = n0\n\
+             listenPort = {}\nbindAddress = 127.0.0.1\nhttpPort = 0\n",
+            port(&name_server)
+        );
+        fs::write(&name_server_conf, text).unwrap();
+        let addresses = [scene.java_address(), scene.java_address()];
+        let confs = [0, 1].map(|n| {
+            let store = dir.join(format!("node0{n}"));
+            let text = format!(
+                "brokerClusterName = DefaultCluster\nbrokerName = {BROKER_NAME}\nbrokerId = -1\nbrokerRole = SLAVE\n\
+                 deleteWhen = 04\nfileReservedTime = 48\nenableControllerMode = true\ncontrollerAddr = {controller}\n\
+                 namesrvAddr = {name_server}\nallAckInSyncStateSet=true\nlistenPort={}\n\
+                 storePathRootDir={store}\nstorePathCommitLog={store}/commitlog\n\
+                 brokerIP1=127.0.0.1\nbrokerIP2=127.0.0.1\nbindAddress=127.0.0.1\nhttpPort=0\nslaveReadEnable=true\n\
+                 mappedFileSizeCommitLog=131072\nmessageDelayLevel=1h 2h\nflushConsumerOffsetInterval=500\n",
+                port(&addresses[n]),
+                store = store.display(),
+            );
+            let conf = store.with_extension("conf");
+            fs::write(&conf, text).unwrap();
+            conf
+        });
+        Self {
+            scene,
+            controller,
+            name_server_conf,
+            addresses,
+            confs,
+        }
+    }
+
+    /// Waits until the controller names this member as master, with so many members in sync.
+    async fn elected(&self, member: usize, in_sync: usize) {
+        let what = format!("member {member} leads {in_sync} in sync");
+        until(&what, async || {
+            let request = RemotingCommand::request(request_code::CONTROLLER_GET_REPLICA_INFO)
+                .with_ext("brokerName", BROKER_NAME);
+            let Ok(response) = self.scene.admin.call(&self.controller, request).await else {
+                return false;
+            };
+            let body: serde_json::Value = json::from_slice(&response.body).unwrap_or_default();
+            response.ext("masterAddress") == Some(&self.addresses[member])
+                && body["syncStateSet"].as_array().map(Vec::len) == Some(in_sync)
+        })
+        .await;
+    }
+
+    async fn start_our_name_server(&self) -> NameServer {
+        let home = self.scene.directory.path().display().to_string();
+        let variable = |name: &str| (name == "HOME").then(|| home.clone());
+        let (config, _) = NamesrvConfig::load(Some(&self.name_server_conf), variable).unwrap();
+        NameServer::start(config).await.unwrap()
+    }
+
+    /// Waits until our controller has heard from a member. Returns what it knows then.
+    async fn first_report(&self) -> GroupStatus {
+        let mut groups: Vec<GroupStatus> = Vec::new();
+        until("a member reports", async || {
+            let request = RemotingCommand::request(request_code::CONTROLLER_GROUP_STATUS);
+            if let Ok(response) = self.scene.admin.call(&self.controller, request).await {
+                groups = json::from_slice(&response.body).unwrap();
+            }
+            groups
+                .iter()
+                .any(|group| group.problem.is_some() || group.state.is_some())
+        })
+        .await;
+        groups.remove(0)
+    }
+}
+
+pub(crate) async fn taken_over(scene: MixedCluster) -> String {
+    let group = ControllerGroup::new(scene);
+    let (scene, [first, second]) = (&group.scene, &group.addresses);
+
+    // Apache's first master dies, so its store lacks the second epoch.
+    let name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
+    let shorter = scene.start_java(VERSION, &group.confs[0]);
+    group.elected(0, 1).await;
+    let longer = scene.start_java(VERSION, &group.confs[1]);
+    group.elected(0, 2).await;
+    scene.fill(first, "a", MESSAGES).await;
+    drop(shorter);
+    group.elected(1, 1).await;
+    scene.fill(second, "b", MESSAGES).await;
+    until("all messages are in their queues", async || {
+        scene.messages(second).await.len() >= 2 * MESSAGES as usize
+    })
+    .await;
+    let of_apache = scene.messages(second).await;
+    longer.stop().await;
+    name_server.stop().await;
+
+    let name_server = group.start_our_name_server().await;
+    let shorter = scene.start_ours(&group.confs[0]);
+    let alone = group.first_report().await;
+    assert_eq!(alone.state, None, "the shorter log must not be elected");
+    let longer = scene.start_ours(&group.confs[1]);
+    group.elected(1, 2).await;
+    scene.same(second, first).await;
+    assert_eq!(scene.messages(second).await, of_apache);
+
+    drop(longer);
+    group.elected(0, 1).await;
+    scene.fill(first, "c", MESSAGES).await;
+    let longer = scene.start_ours(&group.confs[1]);
+    group.elected(0, 2).await;
+    scene.same(first, second).await;
+    let of_both = scene.messages(first).await;
+    assert!(of_both.len() >= 3 * MESSAGES as usize);
+    assert!(of_apache.iter().all(|(at, m)| of_both.get(at) == Some(m)));
+    longer.stop().await;
+    shorter.stop().await;
+    name_server.shutdown().await;
+
+    // Apache's controller still has its own state, in which only the second member is in sync.
+    let _name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
+    let _master = scene.start_java(VERSION, &group.confs[1]);
+    let _slave = scene.start_java(VERSION, &group.confs[0]);
+    scene.sent(second, 0, "back", "").await;
+    group.elected(1, 2).await;
+    // Pulls from Apache's slave would fail now and then: it deletes all topics to copy them.
+    until("the slave has the whole log", async || {
+        let end = scene.end_of_log(second).await;
+        end.is_some() && end == scene.end_of_log(first).await
+    })
+    .await;
+    let at_last = scene.messages(second).await;
+    assert!(of_both.iter().all(|(at, m)| at_last.get(at) == Some(m)));
+    format!("Apache's master serves {} messages again", at_last.len())
+}
