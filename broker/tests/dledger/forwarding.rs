@@ -142,7 +142,16 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     .await;
     assert_eq!(follower.asked(code::PUSH_REPLY_MESSAGE_TO_CLIENT).len(), 1);
 
-    // A consumer of which no member has had a heartbeat commits with its pull.
+    // A consumer of which the master has had no heartbeat commits with its pull.
+    let subscriptions = format!(r#""subscriptionDataSet":[{{"topic":"{TOPIC}","subString":"*"}}]"#);
+    let consumers = format!(r#""consumerDataSet":[{{"groupName":"G",{subscriptions}}}]"#);
+    master.create_group("G").await;
+    cluster.shows_all((leader + 1) % 3).await;
+    served(
+        &follower,
+        heartbeat("p", &format!("{producers},{consumers}")),
+    )
+    .await;
     let pull = pull_request("G", TOPIC, 0, 2, "*", 0)
         .with_ext("sysFlag", "3")
         .with_ext("commitOffset", "2");
