@@ -113,7 +113,9 @@ impl LeaderElector {
                     "the Lease could not be renewed: stopping"
                 );
                 term.cancel();
-                work.await;
+                // A controller that is still listing its objects does not end. By this time another
+                // replica may lead.
+                let _ = tokio::time::timeout(DURATION - RENEW_DEADLINE, work).await;
             }
             lost
         };

@@ -125,7 +125,9 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     let (namespace, lease) = (&args.pod_namespace, &args.lease_name);
     let candidate = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
     // After a lost Lease this replica is a candidate again. Perhaps only the API server was slow.
-    while candidate().lead(shutdown.clone(), &work).await {}
+    while candidate().lead(shutdown.clone(), &work).await {
+        metrics.set_leader(false);
+    }
     shutdown.cancel();
     signals.await.context("signal handler")
 }

@@ -152,7 +152,7 @@ impl ConsumerManager {
     /// The groups that this connection has joined for a client that is also a member on another
     /// one. Such a client takes this broker for two, as when the address of another was lent to it.
     pub fn of_second_connection(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
-        let joined = |(name, group): (&Box<str>, &Arc<ConsumerGroup>)| {
+        let joined = |name: &str, group: &ConsumerGroup| {
             let state = group.state.read();
             let own = &state.members.get(&connection)?.info;
             let mut all = state.members.values().map(|member| &member.info);
@@ -161,14 +161,18 @@ impl ConsumerManager {
             let data = ConsumerData {
                 consume_from_where: state.consume_from_where,
                 consume_type: state.consume_type,
-                group_name: name.to_string(),
+                group_name: name.to_owned(),
                 message_model: state.message_model,
                 subscription_data_set: subscriptions.map(|s| (*s.data).clone()).collect(),
                 unit_mode: false,
             };
             Some((own.clone(), data))
         };
-        self.groups.read().iter().filter_map(joined).collect()
+        let groups = self.groups.read();
+        groups
+            .iter()
+            .filter_map(|(name, group)| joined(name, group))
+            .collect()
     }
 
     /// The groups in which at least one member has subscribed to the topic.
