@@ -97,7 +97,8 @@ async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
         })
         .await,
     );
-    let name_server = parse_descriptions(&with_controller.metrics());
+    let mut name_server = parse_descriptions(&rig.name_server.metrics());
+    name_server.extend(parse_descriptions(&with_controller.metrics()));
     with_controller.shutdown().await;
     rig.stop().await;
 

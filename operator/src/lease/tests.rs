@@ -106,12 +106,12 @@ async fn a_leader_that_cannot_renew_stops() {
             lease["spec"]["holderIdentity"] = "thief".into()
         });
         term.cancelled().await;
+        // Like a controller that has not got its first list.
+        std::future::pending::<()>().await;
     };
-    let _ = tokio::time::timeout(
-        Duration::from_secs(60),
-        elector.lead(CancellationToken::new(), work),
-    )
-    .await;
+    let led = elector.lead(CancellationToken::new(), work);
+    let lost = tokio::time::timeout(Duration::from_secs(60), led).await;
+    assert_eq!(lost, Ok(true));
     assert_eq!(
         fake.get("leases", "operator").unwrap()["spec"]["holderIdentity"],
         "thief"
