@@ -163,7 +163,7 @@ impl AssignmentTask<'_> {
         });
     }
 
-    /// Takes no more requests, lets the slaves get the whole log with the last offsets, and resigns.
+    /// Takes no more requests, lets the slaves get the log with the last offsets, and resigns.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let (broker, failover) = (&self.node.broker, self.failover);
         tracing::info!(

@@ -510,7 +510,7 @@ pub(super) async fn copy(
                     if let Some((failover, epoch)) = member {
                         let may_confirm = failover.member().master_heard(epoch, failover.now());
                         if let Some(time_ms) = copier.ping.take() {
-                            // The report shows that this slave is alive, even if it must not confirm.
+                            // The report shows that this slave is alive, also without an echo.
                             say = Some(has());
                             echo = may_confirm.then_some(!time_ms);
                         }
