@@ -219,3 +219,28 @@ impl InSyncTracker {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_joining_slave_is_awaited_at_once_and_proposed_when_it_has_all_that_was_confirmed() {
+        let now = Duration::ZERO;
+        let mut tracker = InSyncTracker::new(1, &BTreeSet::from([1]), now);
+        assert_eq!(tracker.marks(1).confirm, u64::MAX);
+        let slave = tracker.connect(2, 100, 100, now);
+        // The master has confirmed more on its own meanwhile.
+        assert!(!tracker.review(now, || 150));
+        assert_eq!(tracker.marks(1).confirm, 150);
+        tracker.report(slave, 150, 200, now);
+        assert!(tracker.review(now, || unreachable!()));
+        assert_eq!(tracker.proposal(), Some(&BTreeSet::from([1, 2])));
+        // The proposal may be committed, so the master goes on waiting.
+        tracker.disconnect(slave);
+        tracker.review(now, || unreachable!());
+        assert_eq!(tracker.marks(1).confirm, 150);
+        tracker.set_committed(&BTreeSet::from([1]));
+        assert_eq!(tracker.marks(1).confirm, u64::MAX);
+    }
+}

@@ -15,7 +15,7 @@ use std::panic::catch_unwind;
 use std::time::Duration;
 
 use controller::election::GroupRequestError;
-use protocol::controller::ElectionReason;
+use protocol::controller::{ElectionReason, MemberHeartbeatResponse};
 
 use self::world::{CONTROLLER, Mode, Volume, World};
 
@@ -284,4 +284,21 @@ fn a_person_chooses_between_logs_of_different_origin() {
     assert!(world.problem().unwrap().contains("different origin"));
     world.promote(master, true).unwrap();
     assert_eq!(world.settle(), master);
+}
+
+#[test]
+fn a_slave_extends_no_lease_while_the_controller_may_act_on_its_report_of_a_loss() {
+    let (mut world, _, slave) = settled(ASYNC);
+    let (epoch, now) = (world.state().epoch, world.now + 3 * SECOND);
+    let member = &mut world.processes[slave].as_mut().unwrap().member;
+    member.report(0..1, 2, true, now);
+    assert!(!member.master_heard(epoch, now));
+    let report = member.report(0..1, 2, true, now);
+    assert!(!member.master_heard(epoch, now), "no response yet");
+    let response = MemberHeartbeatResponse {
+        id: member.id(),
+        ..MemberHeartbeatResponse::default()
+    };
+    member.accept(&report, response, now, now);
+    assert!(member.master_heard(epoch, now));
 }
