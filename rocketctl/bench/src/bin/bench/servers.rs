@@ -19,6 +19,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// As in a pod. A former master forwards for up to half a minute before it ends.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The poms with upstream's servers. They are part of the program, so that the command also works
 /// outside a checkout.
@@ -245,7 +247,7 @@ impl BenchCluster {
     pub(super) fn restart_master(&mut self, signal: Signal, delay: Duration) -> Result<()> {
         let master = &mut self.brokers[self.at];
         signal_to(master, signal)?;
-        reap(master, Instant::now() + STOP_TIMEOUT);
+        reap(master, Instant::now() + GRACE_PERIOD);
         std::thread::sleep(delay);
         // Its output continues in the same file.
         *master = self.commands[self.at].spawn()?;
