@@ -198,6 +198,21 @@ spec:
                     description: Keys of broker.conf, with upstream's names.
                     maxProperties: 256
                     type: object
+                  disruptionBudget:
+                    description: |-
+                      The PodDisruptionBudgets of the brokers. A group that takes sends without any one of its
+                      brokers has its own; other groups share one in twos or threes.
+                    properties:
+                      enabled:
+                        description: "With false the operator makes none, for example because you have your own. Default: true."
+                        type: boolean
+                      maxUnavailable:
+                        description: "Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1."
+                        format: int32
+                        maximum: 27.0
+                        minimum: 1.0
+                        type: integer
+                    type: object
                   failover:
                     description: |-
                       In 2m-2s-async and 2m-2s-sync: the name servers promote a slave when its master is lost;
@@ -3364,6 +3379,19 @@ spec:
                     default: {}
                     description: Keys of namesrv.conf, with upstream's names.
                     maxProperties: 256
+                    type: object
+                  disruptionBudget:
+                    description: The PodDisruptionBudget of the name servers.
+                    properties:
+                      enabled:
+                        description: "With false the operator makes none, for example because you have your own. Default: true."
+                        type: boolean
+                      maxUnavailable:
+                        description: "Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1."
+                        format: int32
+                        maximum: 27.0
+                        minimum: 1.0
+                        type: integer
                     type: object
                   pod:
                     default:

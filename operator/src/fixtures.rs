@@ -5,6 +5,7 @@
 pub(crate) mod chaos;
 mod failover;
 mod groups;
+mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -284,7 +285,7 @@ impl FakeKube {
                     away += 1;
                 }
                 let ready = state.advance(&name);
-                let pod = match there {
+                let mut pod = match there {
                     Some(mut pod) => {
                         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
                         let bad = pod["spec"]["containers"][0]["image"]
@@ -305,6 +306,7 @@ impl FakeKube {
                     None if state.no_pods.contains_key(&key.2) => continue,
                     None => state.new_pod(&set, &revision, &name),
                 };
+                state.leave_unscheduled(&name, &mut pod);
                 state.put(self::key("pods", &name), pod);
             }
         }
@@ -761,8 +763,8 @@ impl FakeKubeState {
                 if let Some(why) = &self.evicts_none {
                     return failure(429, why);
                 }
-                if let Some(other) = self.unready_sibling(name) {
-                    return failure(429, &format!("the budget needs {other}"));
+                if let Some(budget) = self.refusing_budget(name) {
+                    return failure(429, &format!("the budget {budget} needs it"));
                 }
                 let wanted = &body["deleteOptions"]["preconditions"]["uid"];
                 if *wanted != object["metadata"]["uid"] {
@@ -870,7 +872,8 @@ impl FakeKubeState {
         let pods = self.objects.keys().filter(|(plural, ..)| plural == "pods");
         let mut others = pods.filter(|(.., name)| *name != pod && split_pod_name(name).0 == set);
         let is_whole = |name: &str| self.running(name).is_some() && !self.behind.contains_key(name);
-        if leads || !others.any(|(.., name)| is_whole(name)) {
+        let is_needed = leads || !others.any(|(.., name)| is_whole(name));
+        if is_needed && !self.is_on_lost_node(&pod) {
             let violation = format!("{pod} loses its volume, and nobody has a copy");
             self.violations.push(violation);
         }

@@ -278,7 +278,14 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     let clients = space.clients(None).await?;
     space.wait_ready("demo").await?;
     let before = space.pods("demo", "broker").await?;
-    let on_node = node_of(&before["demo-broker-0-0"]);
+    // The budget lets one broker go at a time, and an evicted one waits for its local volume.
+    let nodes = Vec::from_iter(before.values().map(node_of));
+    let has_one = |node: &&String| nodes.iter().filter(|other| other == node).count() == 1;
+    let on_node = nodes
+        .iter()
+        .find(has_one)
+        .context("no broker is alone")?
+        .clone();
     let flow = clients
         .start_traffic(JAVA[1], NAMESRV, "drained", RATE)
         .await?;

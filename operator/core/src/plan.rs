@@ -46,6 +46,7 @@ pub use observed::{
     ObservedRaftPeer, ObservedServerStatus, ObservedSlave, PodRestartUrgency, ReplicationStatus,
 };
 pub use rebuild::REBUILD_REFUSED;
+pub(crate) use rebuild::stranded_remedy;
 pub use resize::QUORUM_AT_RISK;
 pub use security::effective_security;
 pub use update::settings_version;
@@ -56,7 +57,7 @@ use self::scaling::ScalingPlan;
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{
     CLAIM, ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, config_hash, configured_role,
-    replication_port,
+    disruption_budget, replication_port,
 };
 use crate::names;
 use crate::upgrade_queue::PendingUpgrade;
@@ -292,6 +293,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
     }
+    objects.pod_disruption_budgets = disruption_budget::build(&cluster, |name| {
+        (observed.pod(name)).is_some_and(|pod| pod.ignored && !pod.ready)
+    });
     scaling::lost::annotate(&cluster, observed, wanted_groups, &mut objects);
     let grow = keep_claims(&mut objects, observed, &mut refusals);
     let configure = dynamic_config::configure(&cluster, &mut objects, observed);

@@ -62,6 +62,7 @@ fn name_server_fields(spec: &NameServerSpec) -> Value {
         resources,
         pod,
         replicas: _,
+        disruption_budget: _,
         storage: _,
     } = spec;
     json!({"config": config, "resources": resources, "pod": pod})
@@ -81,6 +82,7 @@ fn broker_fields(spec: &BrokerSpec) -> Value {
         // It reaches the pods in steps, and `build::failover` adds the step to the fingerprint.
         failover: _,
         fenced: _,
+        disruption_budget: _,
         name_prefix: _,
         storage: _,
     } = spec;

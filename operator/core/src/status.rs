@@ -35,7 +35,7 @@ use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use crate::plan::{
     DesiredPod, DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange,
     QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan, UnhealthyPod, check_healthy, desired_pods,
-    parallel_restart, settings_version, volume_size,
+    parallel_restart, settings_version, stranded_remedy, volume_size,
 };
 use crate::ports::host_port;
 pub use crate::upgrade_queue::UPDATE_PENDING;
@@ -710,11 +710,20 @@ fn degraded_condition(
         .iter()
         .filter_map(|w| observed.pod(&w.pod).filter(|pod| pod.trouble.is_some()))
         .collect();
+    // First, so that the command is not cut off.
+    if let Some(remedy) = stranded_remedy(&plan.cluster, observed) {
+        reason.get_or_insert("VolumesOutOfReach");
+        sentences.insert(0, remedy);
+    }
     if !failing.is_empty() {
         reason.get_or_insert("PodsFailing");
     }
     for pod in &failing {
         let trouble = pod.trouble.as_deref().unwrap_or_default();
+        if pod.is_stranded() {
+            sentences.push(format!("{}: {trouble}", pod.name));
+            continue;
+        }
         sentences.push(with_remedy(match observed.events.get(&pod.name) {
             Some(said) => format!("{}: {trouble}: {said}", pod.name),
             None => format!("{}: {trouble}", pod.name),

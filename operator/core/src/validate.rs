@@ -20,10 +20,10 @@ pub use self::failover::{FailoverSettings, FailoverStage};
 pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
     AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
-    ConsoleIngressSpec, ConsoleSpec, ExternalAccessSpec, MAX_GROUPS, MAX_NAME_LENGTH,
-    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides, PullPolicy,
-    RestoreSpec, RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityEnforcementMode,
-    StorageSpec,
+    ConsoleIngressSpec, ConsoleSpec, DisruptionBudgetSpec, ExternalAccessSpec, MAX_GROUPS,
+    MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides,
+    PullPolicy, RestoreSpec, RocketCluster, RocketClusterSpec, ScaleInSpec,
+    SecurityEnforcementMode, StorageSpec,
 };
 use crate::keys;
 use crate::names::{self, BACKUP, RESTORE, TLS_VOLUMES};
@@ -107,6 +107,7 @@ pub struct ValidatedNameServerSpec {
     pub replicas: i32,
     pub image: String,
     pub config: BTreeMap<String, String>,
+    pub disruption_budget: DisruptionBudgetSpec,
     pub storage: StorageSpec,
     pub resources: Option<ResourceRequirements>,
     pub pod: PodOverrides,
@@ -127,6 +128,7 @@ pub struct ValidatedBrokerSpec {
     pub name_prefix: String,
     /// Pods that take no new messages.
     pub fenced: BTreeSet<String>,
+    pub disruption_budget: DisruptionBudgetSpec,
     pub image: String,
     pub config: BTreeMap<String, String>,
     /// `shutdownDrainMs`; it determines the grace period of the pods.
@@ -379,6 +381,7 @@ pub fn validate(
             replicas: name_servers,
             image: format!("{repository}/mqnamesrv:{tag}"),
             config: name_server_config,
+            disruption_budget: spec.name_server.disruption_budget.unwrap_or_default(),
             storage: spec.name_server.storage.clone(),
             resources: spec.name_server.resources.clone(),
             pod: with_defaults(&spec.name_server.pod, defaults),
@@ -392,6 +395,7 @@ pub fn validate(
             rebalance_topics: spec.broker.rebalance_topics.iter().cloned().collect(),
             name_prefix: spec.broker.name_prefix.clone(),
             fenced: spec.broker.fenced.iter().cloned().collect(),
+            disruption_budget: spec.broker.disruption_budget.unwrap_or_default(),
             image: format!("{repository}/mqbroker:{tag}"),
             config: broker_config,
             shutdown_drain_ms,
@@ -517,6 +521,15 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
         problems,
     );
     check_storage("spec.broker.storage", &spec.broker.storage, problems);
+    for (component, budget) in [
+        ("nameServer", spec.name_server.disruption_budget),
+        ("broker", spec.broker.disruption_budget),
+    ] {
+        if let Some(limit) = budget.and_then(|budget| budget.max_unavailable) {
+            let path = format!("spec.{component}.disruptionBudget.maxUnavailable");
+            problems.range(&path, limit, DisruptionBudgetSpec::MAX_UNAVAILABLE);
+        }
+    }
     for (path, pod) in [
         ("spec.nameServer.pod", &spec.name_server.pod),
         ("spec.broker.pod", &spec.broker.pod),

@@ -20,7 +20,8 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::access::{self};
 use operator_core::build::{
     ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, ClusterComponent, LABEL_CLUSTER,
-    LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY, enforces_auth, password_rotation_of, tls_of,
+    LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY, REBUILD_ACCEPT_LOSS, enforces_auth,
+    password_rotation_of, tls_of,
 };
 use operator_core::names;
 use operator_core::plan::{
@@ -335,7 +336,11 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
             _ => None,
         },
         ignored: annotation(ANNOTATION_IGNORE) == Some("true"),
-        rebuild: annotation(ANNOTATION_REBUILD) == Some("true"),
+        rebuild: matches!(
+            annotation(ANNOTATION_REBUILD),
+            Some("true" | REBUILD_ACCEPT_LOSS)
+        ),
+        accepts_loss: annotation(ANNOTATION_REBUILD) == Some(REBUILD_ACCEPT_LOSS),
         tls: pod.spec.as_ref().and_then(tls_of),
         enforces_users: pod.spec.as_ref().is_some_and(enforces_auth),
         signs: pod.spec.as_ref().and_then(password_rotation_of),

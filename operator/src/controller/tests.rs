@@ -2,6 +2,7 @@
 
 mod failover;
 mod fleet;
+mod nodes;
 mod scaling;
 mod security;
 mod simulation;

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 use operator_core::api::RocketCluster;
 use operator_core::build::{
-    ANNOTATION_REBUILD, ANNOTATION_RESTART, LABEL_CLUSTER, LABEL_COMPONENT,
+    ANNOTATION_REBUILD, ANNOTATION_RESTART, LABEL_CLUSTER, LABEL_COMPONENT, REBUILD_ACCEPT_LOSS,
 };
 use serde_json::{Value, json};
 
@@ -117,12 +117,15 @@ enum KubectlPluginCommand {
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Give a slave or follower an empty volume; it copies everything from its master or leader
+    /// Give an empty volume to a slave or follower, or to a pod whose volume is out of reach
     Rebuild {
-        /// The broker's pod, or the end of its name such as `broker-0-1`
+        /// The pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
+        /// Give up a volume that is out of reach although no master has its messages
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Show the logs of all pods, or of one
     Logs {
@@ -223,10 +226,24 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             target,
             accept_loss,
         } => promote::run(&kubectl, &kubectl.cluster_name(&target)?, &pod, accept_loss),
-        KubectlPluginCommand::Rebuild { pod, target } => {
+        KubectlPluginCommand::Rebuild {
+            pod,
+            target,
+            accept_loss,
+        } => {
             let name = kubectl.cluster_name(&target)?;
-            let pod = kubectl.pod(&name, &pod)?;
-            let rebuild = format!("{ANNOTATION_REBUILD}=true");
+            let component = if pod.contains("namesrv-") && !pod.contains("broker-") {
+                "namesrv"
+            } else {
+                "broker"
+            };
+            let pod = kubectl.pod_of(&name, component, &pod)?;
+            let value = if accept_loss {
+                REBUILD_ACCEPT_LOSS
+            } else {
+                "true"
+            };
+            let rebuild = format!("{ANNOTATION_REBUILD}={value}");
             kubectl.run(&["annotate", "pod", &pod, &rebuild, "--overwrite"])?;
             say!(
                 "{pod} gets an empty volume when all other copies are complete; `kubectl rocket status {name}` shows how far it is, or why it keeps its volume"
@@ -339,10 +356,14 @@ impl Kubectl {
         }
     }
 
-    /// A pod of the cluster by its name or the end of it.
     /// The full name of a broker's pod.
     fn pod(&self, cluster: &str, wanted: &str) -> Result<String> {
-        let of = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}=broker");
+        self.pod_of(cluster, "broker", wanted)
+    }
+
+    /// A pod of a component by its name or the end of it.
+    fn pod_of(&self, cluster: &str, component: &str, wanted: &str) -> Result<String> {
+        let of = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}={component}");
         let list = self.json(&["get", "pods", "-l", &of])?;
         let pods: Vec<&str> = list["items"]
             .as_array()
@@ -352,7 +373,7 @@ impl Kubectl {
             .collect();
         find(&pods, wanted).map(str::to_owned).with_context(|| {
             format!(
-                "{cluster} has no broker {wanted}; there are {}",
+                "{cluster} has no {component} {wanted}; there are {}",
                 pods.join(", ")
             )
         })

@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod console;
+mod disruption_budget;
 mod failover;
 mod metadata_status;
 mod pod;
@@ -23,6 +24,7 @@ use std::collections::BTreeMap;
 pub use access::{ExternalAccessSpec, ExternalAccessType};
 pub use backup::{BackupSpec, RestoreSpec};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
+pub use disruption_budget::DisruptionBudgetSpec;
 pub use failover::{DataDurability, ElectionStatus, FailoverSpec};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::access::ExternalAccessSpec;
 use super::backup::{BackupSpec, RestoreSpec};
 use super::console::ConsoleSpec;
+use super::disruption_budget::DisruptionBudgetSpec;
 use super::failover::FailoverSpec;
 use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
@@ -253,6 +254,9 @@ pub struct NameServerSpec {
     /// The volume for the file of the key-value tables.
     #[serde(default = "StorageSpec::name_server")]
     pub storage: StorageSpec,
+    /// The PodDisruptionBudget of the name servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disruption_budget: Option<DisruptionBudgetSpec>,
     /// Resource requests and limits of a name server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
@@ -317,6 +321,10 @@ pub struct BrokerSpec {
     /// The backup with which a new cluster begins. Existing data is never replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreSpec>,
+    /// The PodDisruptionBudgets of the brokers. A group that takes sends without any one of its
+    /// brokers has its own; other groups share one in twos or threes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disruption_budget: Option<DisruptionBudgetSpec>,
     /// Resource requests and limits of a broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
@@ -339,6 +347,7 @@ impl Default for BrokerSpec {
             storage: StorageSpec::broker(),
             backup: None,
             restore: None,
+            disruption_budget: None,
             resources: None,
             pod: PodOverrides::default(),
         }

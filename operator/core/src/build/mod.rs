@@ -13,6 +13,7 @@ mod access;
 mod backup;
 pub(crate) mod config;
 pub(crate) mod console;
+pub(crate) mod disruption_budget;
 pub(crate) mod failover;
 mod network_policy;
 mod pod;
@@ -34,8 +35,8 @@ pub use failover::{
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
-use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
 
@@ -117,6 +118,9 @@ pub const ANNOTATION_IGNORE: &str = "rocketcluster.io/ignore";
 /// On a pod: `true` gives the broker an empty volume, and it copies everything from its master or
 /// leader.
 pub const ANNOTATION_REBUILD: &str = "rocketcluster.io/rebuild";
+/// The value of [`ANNOTATION_REBUILD`] that also gives up a volume out of reach whose messages no
+/// master has.
+pub const REBUILD_ACCEPT_LOSS: &str = "accept-loss";
 
 /// Path of the configuration files in a pod.
 pub const CONFIG_DIR: &str = "/etc/rocketmq";
@@ -182,12 +186,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             name_server_service(cluster),
             name_server_nodes_service(cluster),
         ],
-        pod_disruption_budgets: vec![disruption_budget(
-            cluster,
-            names::name_server(&cluster.name),
-            ClusterComponent::NameServer,
-            None,
-        )],
+        pod_disruption_budgets: disruption_budget::build(cluster, |_| false),
         network_policies: network_policy::build(cluster).into_iter().collect(),
         stateful_sets: vec![stateful_set::name_server(cluster)],
         deployments: Vec::new(),
@@ -201,12 +200,6 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
                 .services
                 .push(broker_service(cluster, group, ordinal));
         }
-        objects.pod_disruption_budgets.push(disruption_budget(
-            cluster,
-            names::broker_group(&cluster.name, group),
-            ClusterComponent::Broker,
-            Some(group),
-        ));
         objects
             .stateful_sets
             .push(stateful_set::broker(cluster, group));
@@ -571,29 +564,6 @@ fn broker_service(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> S
             ..ServiceSpec::default()
         }),
         ..Service::default()
-    }
-}
-
-/// Allows Kubernetes to evict one pod of a group at a time. A pod that has not caught up is not
-/// ready and counts as missing. So two of three dledger members always run with the whole log, and
-/// a master's node is not drained before its slave can serve the consumers.
-fn disruption_budget(
-    cluster: &ValidatedClusterSpec,
-    name: String,
-    component: ClusterComponent,
-    group: Option<i32>,
-) -> PodDisruptionBudget {
-    PodDisruptionBudget {
-        metadata: meta(cluster, name, Some(component), group),
-        spec: Some(PodDisruptionBudgetSpec {
-            max_unavailable: Some(IntOrString::Int(1)),
-            selector: Some(LabelSelector {
-                match_labels: Some(selector(&cluster.name, Some(component), group)),
-                ..LabelSelector::default()
-            }),
-            ..PodDisruptionBudgetSpec::default()
-        }),
-        ..PodDisruptionBudget::default()
     }
 }
 

@@ -52,7 +52,6 @@ fn the_objects_of_a_multi_master_cluster() {
             "Service demo-broker-1-0",
             "PodDisruptionBudget demo-namesrv",
             "PodDisruptionBudget demo-broker-0",
-            "PodDisruptionBudget demo-broker-1",
             "StatefulSet demo-namesrv",
             "StatefulSet demo-broker-0",
             "StatefulSet demo-broker-1",
@@ -239,12 +238,6 @@ fn the_objects_of_groups_with_copies() {
             .unwrap();
         let labels = terms[0].pod_affinity_term.label_selector.clone().unwrap();
         assert!(labels.match_labels.unwrap().contains_key(LABEL_GROUP));
-        for budget in &objects.pod_disruption_budgets {
-            assert_eq!(
-                budget.spec.as_ref().unwrap().max_unavailable,
-                Some(IntOrString::Int(1))
-            );
-        }
     }
 }
 

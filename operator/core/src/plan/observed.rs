@@ -117,6 +117,8 @@ pub struct ObservedPod {
     pub ignored: bool,
     /// A user wants this broker to get an empty volume and to copy everything again.
     pub rebuild: bool,
+    /// The user wants that even if no master has its messages.
+    pub accepts_loss: bool,
     /// The certificates that it was made with.
     pub tls: Option<ValidatedTlsSpec>,
     /// Whether its broker refuses requests without a user.
@@ -127,7 +129,24 @@ pub struct ObservedPod {
     pub server: Option<ObservedServerStatus>,
 }
 
+/// How versions of the scheduler say that a pod cannot get to its volume. It has no code for that.
+const VOLUME_OUT_OF_REACH: [&str; 4] = [
+    "volume node affinity conflict",
+    "PersistentVolume's node affinity",
+    "nodeinfo not found for node name",
+    "bound to non-existent persistentvolume",
+];
+
 impl ObservedPod {
+    /// It gets no node, because its volume is on one that is gone or takes no pod.
+    pub fn is_stranded(&self) -> bool {
+        let trouble = self.trouble.as_deref().unwrap_or_default();
+        self.node.is_none()
+            && VOLUME_OUT_OF_REACH
+                .iter()
+                .any(|text| trouble.contains(text))
+    }
+
     /// The report of its broker, if that runs in controller mode.
     pub fn failover_status(&self) -> Option<&MemberStatus> {
         match &self.server.as_ref()?.replication {

@@ -5,11 +5,12 @@
 //! a bad change stops there. Clients can always send to every topic, except to those that only one
 //! group has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::scaling::{MasterMetadataInventories, masters};
 use super::{ObservedCluster, PodRestart};
 use crate::api::ClusterMode;
+use crate::build::disruption_budget::budget_of;
 use crate::validate::ValidatedClusterSpec;
 
 /// One of so many groups may be without one of its brokers.
@@ -56,6 +57,7 @@ pub(super) fn choose(
     let mut topics = TopicAvailability::of(cluster, &known);
     let (mut masters, mut slaves) = (0, 0);
     let mut chosen = Vec::new();
+    let mut used_budgets = BTreeSet::new();
     for next in candidates {
         let (count, limit, is_proven) = if next.is_master {
             (&mut masters, most_masters, proven.master)
@@ -64,12 +66,15 @@ pub(super) fn choose(
         };
         // A synchronous master refuses messages while its slave is away.
         let interrupts = next.is_master || cluster.mode == ClusterMode::MasterSlaveSync;
+        let budget = budget_of(cluster, next.group);
         let may_go = (*count == 0 || is_proven && *count < limit)
+            && !used_budgets.contains(&budget)
             && (!interrupts || topics.can_spare(next.group));
         if !chosen.is_empty() && !may_go {
             continue;
         }
         *count += 1;
+        used_budgets.insert(budget);
         if interrupts {
             topics.mark_unavailable(next.group);
         }

@@ -4,6 +4,10 @@
 //! A volume is deleted only while all other brokers of its group are healthy and have everything,
 //! and while nothing else changes. The request is an annotation of the pod and ends with it, so it
 //! is carried out once.
+//!
+//! A stranded pod, whose volume is out of reach, serves nobody and keeps other changes waiting. So
+//! it waits for none of them, and it may be a name server. If no master has its messages, the user
+//! has to accept their loss.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +17,7 @@ use super::{
     RollingRestartPlan, check_healthy, desired_pods, failover, quorum_blocker, target_revision,
 };
 use crate::api::BrokerStatusRole;
-use crate::build::{ANNOTATION_REBUILD, ClusterComponent};
+use crate::build::{ANNOTATION_REBUILD, ClusterComponent, REBUILD_ACCEPT_LOSS};
 use crate::validate::ValidatedClusterSpec;
 
 /// Reason of a condition: a broker keeps its volume although a user asked for an empty one.
@@ -50,9 +54,16 @@ pub(super) fn decide(
         let Some(pod) = observed.pod(&wanted.pod) else {
             continue;
         };
-        let why = rebuild_blocker(cluster, observed, &all, wanted, pod)
-            .or_else(|| resizes.map(str::to_owned))
-            .or_else(|| rolling_restart_blocker(roll, &wanted.pod));
+        let why = if pod.is_stranded() {
+            let loss = loss_with_volume(cluster, observed, wanted).filter(|_| !pod.accepts_loss);
+            loss.map(|loss| {
+                format!("{loss}, which {ANNOTATION_REBUILD}={REBUILD_ACCEPT_LOSS} accepts")
+            })
+        } else {
+            rebuild_blocker(cluster, observed, &all, wanted, pod)
+                .or_else(|| resizes.map(str::to_owned))
+                .or_else(|| rolling_restart_blocker(roll, &wanted.pod))
+        };
         if let Some(why) = why {
             let name = &wanted.pod;
             rebuilds.refusals.push(RejectedSpecChange {
@@ -77,6 +88,56 @@ pub(super) fn decide(
         }
     }
     rebuilds
+}
+
+/// What is lost with the volume of a stranded pod; `None` if a master has everything.
+fn loss_with_volume(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    wanted: &DesiredPod,
+) -> Option<String> {
+    if wanted.component != ClusterComponent::Broker {
+        return None;
+    }
+    let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
+    let name = &group.name;
+    let master = group.master.as_ref().and_then(|pod| observed.pod(pod));
+    if master.is_some_and(|pod| pod.ready) {
+        return None;
+    }
+    let mut pods = group.brokers.iter().map(|broker| observed.pod(&broker.pod));
+    Some(
+        if pods.all(|pod| pod.is_some_and(ObservedPod::is_stranded)) {
+            format!("{name} loses all its messages")
+        } else {
+            format!("{name} loses the messages that its other brokers lack")
+        },
+    )
+}
+
+/// The one command that heals all stranded pods, and what it costs; `None` if there are none.
+pub(crate) fn stranded_remedy(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Option<String> {
+    let mut stranded = desired_pods(cluster);
+    stranded.retain(|wanted| (observed.pod(&wanted.pod)).is_some_and(ObservedPod::is_stranded));
+    if stranded.is_empty() {
+        return None;
+    }
+    let losses = stranded.iter();
+    let losses: BTreeSet<String> = losses
+        .filter_map(|wanted| loss_with_volume(cluster, observed, wanted))
+        .collect();
+    let (value, cost) = if losses.is_empty() {
+        ("true", "no message is lost".to_owned())
+    } else {
+        (REBUILD_ACCEPT_LOSS, Vec::from_iter(losses).join(", and "))
+    };
+    let pods = Vec::from_iter(stranded.into_iter().map(|wanted| wanted.pod)).join(" ");
+    Some(format!(
+        "volumes are on a node or in a zone that takes no pod now: bring it back, or make room there. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={value} --overwrite` gives these pods empty volumes elsewhere, and {cost}"
+    ))
 }
 
 /// A rolling restart that goes on, unless it is the turn of this very pod.

@@ -1,0 +1,27 @@
+//! How many pods Kubernetes may evict at the same time.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The PodDisruptionBudgets, which limit node drains and other evictions.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct DisruptionBudgetSpec {
+    /// With false the operator makes none, for example because you have your own. Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enabled: Option<bool>,
+    /// Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 27))]
+    pub max_unavailable: Option<i32>,
+}
+
+impl DisruptionBudgetSpec {
+    /// The largest `maxUnavailable`: all brokers of three groups, which share a budget at most.
+    pub const MAX_UNAVAILABLE: i32 = 27;
+
+    /// The pods of a budget that may be missing; `None` if there are no budgets.
+    pub fn limit(self) -> Option<i32> {
+        (self.enabled != Some(false)).then(|| self.max_unavailable.unwrap_or(1))
+    }
+}

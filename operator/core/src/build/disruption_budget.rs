@@ -1,0 +1,122 @@
+//! The PodDisruptionBudgets: node drains leave a name server, and a group that takes sends.
+//!
+//! A pod that has not caught up is not ready and counts as missing. So a dledger group keeps its
+//! majority, and a master's node is not drained before its slave can serve the consumers.
+//!
+//! Kubernetes evicts no pod that two budgets select, so "one broker of a group" and "not all
+//! groups" must be one rule. Groups that stop with one of their brokers therefore share a budget in
+//! twos or threes.
+
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use super::{ClusterComponent, LABEL_GROUP, meta, names, selector};
+use crate::api::{ClusterMode, DataDurability};
+use crate::validate::{FailoverStage, ValidatedClusterSpec};
+
+/// The lowest group of the budget to which this group belongs.
+pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
+    let needs_both = |group: i32| {
+        cluster.mode == ClusterMode::MasterSlaveSync
+            && cluster.failover.stage(group) == FailoverStage::On(DataDurability::Required)
+            && cluster.broker.replicas(group) < 3
+    };
+    let groups = cluster.broker.groups;
+    if (0..groups).all(|group| cluster.elects_master(group) && !needs_both(group)) {
+        group
+    } else {
+        // Neighbours are in different budgets, because a rolling restart takes them together.
+        group % (groups / 2).max(1)
+    }
+}
+
+/// All budgets. `is_given_up` tells the brokers that are missing and need not come back.
+pub(crate) fn build(
+    cluster: &ValidatedClusterSpec,
+    is_given_up: impl Fn(&str) -> bool,
+) -> Vec<PodDisruptionBudget> {
+    let mut budgets = Vec::new();
+    if let Some(limit) = cluster.name_server.disruption_budget.limit() {
+        budgets.push(of_stateful_set(cluster, None, limit));
+    }
+    let Some(limit) = cluster.broker.disruption_budget.limit() else {
+        return budgets;
+    };
+    let owners = Vec::from_iter((0..cluster.broker.groups).map(|g| (g, budget_of(cluster, g))));
+    for (first, _) in owners.iter().filter(|(group, owner)| group == owner) {
+        let members = owners.iter().filter(|(_, owner)| owner == first);
+        let groups = Vec::from_iter(members.map(|(group, _)| *group));
+        let mut budget = of_stateful_set(cluster, Some(*first), limit);
+        if groups.len() > 1 {
+            share(cluster, &mut budget, &groups, limit, &is_given_up);
+        }
+        budgets.push(budget);
+    }
+    budgets
+}
+
+/// The budget of one group, or of the name servers.
+fn of_stateful_set(
+    cluster: &ValidatedClusterSpec,
+    group: Option<i32>,
+    limit: i32,
+) -> PodDisruptionBudget {
+    let (name, component) = match group {
+        None => (
+            names::name_server(&cluster.name),
+            ClusterComponent::NameServer,
+        ),
+        Some(group) => (
+            names::broker_group(&cluster.name, group),
+            ClusterComponent::Broker,
+        ),
+    };
+    PodDisruptionBudget {
+        metadata: meta(cluster, name, Some(component), group),
+        spec: Some(PodDisruptionBudgetSpec {
+            max_unavailable: Some(IntOrString::Int(limit)),
+            min_available: None,
+            selector: Some(LabelSelector {
+                match_labels: Some(selector(&cluster.name, Some(component), group)),
+                match_expressions: None,
+            }),
+            // Otherwise a broker that is not ready would keep its node from being drained.
+            unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
+        }),
+        ..PodDisruptionBudget::default()
+    }
+}
+
+/// Extends a budget to all these groups. It gets `minAvailable`: for `maxUnavailable`, Kubernetes
+/// counts only the StatefulSets that have a pod at the moment.
+fn share(
+    cluster: &ValidatedClusterSpec,
+    budget: &mut PodDisruptionBudget,
+    groups: &[i32],
+    limit: i32,
+    is_given_up: impl Fn(&str) -> bool,
+) {
+    let pods = groups.iter().flat_map(|group| {
+        let ordinals = 0..cluster.broker.replicas(*group);
+        ordinals.map(|ordinal| names::broker_pod(&cluster.name, *group, ordinal))
+    });
+    let expected: i32 = pods
+        .map(|pod| i32::from(!cluster.hibernated && !is_given_up(&pod)))
+        .sum();
+    let spec = budget.spec.get_or_insert_default();
+    spec.max_unavailable = None;
+    spec.min_available = Some(IntOrString::Int((expected - limit).max(0)));
+    spec.selector = Some(LabelSelector {
+        match_labels: Some(selector(
+            &cluster.name,
+            Some(ClusterComponent::Broker),
+            None,
+        )),
+        match_expressions: Some(vec![LabelSelectorRequirement {
+            key: LABEL_GROUP.to_owned(),
+            operator: "In".to_owned(),
+            values: Some(groups.iter().map(i32::to_string).collect()),
+        }]),
+    });
+}
