@@ -144,7 +144,7 @@ pub(crate) async fn read_all(address: &str) -> FoundMessages {
             let (messages, header) = pulled.unwrap();
             assert!(
                 header.next_begin_offset > offset,
-                "queue {queue} stands still at {offset} of {max}"
+                "queue {queue} of {address} stands still at {offset} of {max}: {header:?}"
             );
             offset = header.next_begin_offset;
             for m in messages {

@@ -91,13 +91,16 @@ async fn an_asynchronous_pair_loses_no_message_that_consumers_could_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_whose_disk_is_full_hands_over() {
     let dir = tempfile::tempdir().unwrap();
-    let mut group = FailoverGroup::prepare(dir.path(), 2, PREFERRED).await;
+    // By default a full disk deletes the oldest messages, which the last check reads.
+    let config = format!("{PREFERRED}cleanFileForciblyEnable=false\ncleanResourceInterval=100\n");
+    let mut group = FailoverGroup::prepare(dir.path(), 2, &config).await;
     let disks = [(); 2].map(|()| Arc::new(FillingDisk::default()));
     for (member, disk) in group.members.iter_mut().zip(&disks) {
         member.start_here(disk.clone()).await;
     }
     let load = group.load();
-    load.acknowledged(MESSAGES).await;
+    // Several log files, so that retention has a choice.
+    load.acknowledged(6 * MESSAGES).await;
     let full = group.settled().await;
     disks[full].fill(91);
     let status = eventually("the other member serves", async || {
