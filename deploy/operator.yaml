@@ -164,10 +164,11 @@ spec:
     spec:
       serviceAccountName: rocketcluster-operator
       securityContext:
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       containers:
       - name: operator
         image: "rocketcluster/operator:0.1.0"

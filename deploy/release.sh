@@ -93,6 +93,7 @@ step_chart() {
   sed "s|^  repository: .*|  repository: $repository|" $chart/values.yaml >"$work/chart/values.yaml"
   helm package "$work/chart" --destination "$assets"
   { cat crds/*.yaml; echo ---; deploy/render.sh --repository "$repository"; } >"$assets/install.yaml"
+  cp deploy/secrets-rbac.yaml "$assets"
 }
 
 step_sbom() {

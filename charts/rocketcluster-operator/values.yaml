@@ -3,8 +3,13 @@
 image:
   repository: rocketcluster
   tag: ""               # default: the chart's appVersion
+  digest: ""            # pins the operator's own image, such as sha256:0123...
   pullPolicy: IfNotPresent
 imagePullSecrets: []
+
+nameOverride: ""        # follows the name of the release in the names of objects
+fullnameOverride: ""    # replaces both; it also names the Lease, so do not change it in a running installation
+commonLabels: {}
 
 # A Lease decides which replica leads. The others take over when it stops.
 replicas: 1
@@ -22,7 +27,7 @@ watchNamespaces: []
 clusters:
   imagePullSecrets: []  # names of Secrets, which must exist in the namespace of each cluster
   security: false       # lets the operator read and make Secrets, which clusters with spec.security need
-  userId: 10001         # 0 for OpenShift, which chooses the user itself
+  userId: 10001         # 0 for OpenShift, which chooses the user itself, also for the operator's pod
 
 log:
   level: info           # as RUST_LOG: info, debug, operator=debug,kube=warn, ...
@@ -39,6 +44,8 @@ serviceAccount:
   name: ""
   annotations: {}
 
+extraEnv: []
+podSecurityContext: {}  # merged into the defaults
 podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
@@ -51,6 +58,9 @@ podDisruptionBudget:
   enabled: false        # useful with two or more replicas
 networkPolicy:
   enabled: false        # allows only connections to the port of metrics and probes
+  egress:
+    enabled: false      # allows only connections to DNS, to the API server (ports 443 and 6443) and to the pods of clusters
+    additionalRules: []
 
 # Monitoring, see docs/monitoring.md. The first three need the Prometheus operator's CRDs.
 serviceMonitor:         # metrics of the operator

@@ -1,4 +1,4 @@
-# Tells Argo CD how to read the status of a RocketCluster:
+# Tells Argo CD how to read the status of all five kinds:
 #   kubectl -n argocd patch configmap argocd-cm --patch-file deploy/argocd/health.yaml
 data:
   resource.customizations.health.rocketcluster.io_RocketCluster: |
@@ -32,3 +32,21 @@ data:
       return {status = "Progressing", message = "the cluster is starting"}
     end
     return says(is_true("Ready") and "Healthy" or "Progressing", "Ready")
+  resource.customizations.health.rocketcluster.io_RocketTopic: &by-conditions |
+    local status = obj.status or {}
+    if status.observedGeneration ~= obj.metadata.generation then
+      return {status = "Progressing", message = "the operator has not looked at the last change yet"}
+    end
+    local health = {status = "Progressing", message = "it is not ready yet"}
+    for _, condition in ipairs(status.conditions or {}) do
+      if condition.type == "Stalled" and condition.status == "True" then
+        return {status = "Degraded", message = condition.message}
+      end
+      if condition.type == "Ready" then
+        health = {status = condition.status == "True" and "Healthy" or "Progressing", message = condition.message}
+      end
+    end
+    return health
+  resource.customizations.health.rocketcluster.io_RocketConsumerGroup: *by-conditions
+  resource.customizations.health.rocketcluster.io_RocketUser: *by-conditions
+  resource.customizations.health.rocketcluster.io_RocketBackup: *by-conditions

@@ -33,6 +33,17 @@ impl Error {
         }
     }
 
+    /// Whether only a person can help. Other refusals of the API server may end by themselves, for
+    /// example when a quota has room again.
+    pub(crate) fn needs_user(&self) -> bool {
+        match self {
+            Self::Foreign { .. } | Self::Secret { .. } => true,
+            Self::Api { source, .. } => {
+                matches!(&**source, kube::Error::Api(status) if is_forbidden_secret(status))
+            }
+        }
+    }
+
     /// Whether the next attempt fails as well, until the user does something.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
@@ -55,7 +66,7 @@ impl<T> KubeResultExt<T> for Result<T, kube::Error> {
             action: action(),
             reason: match &source {
                 kube::Error::Api(status) if is_forbidden_secret(status) => format!(
-                    "{}: spec.security and RocketUser need this permission, which the operator's chart gives with clusters.security=true",
+                    "{}: spec.security and RocketUser need this permission, which the operator's chart gives with clusters.security=true, and deploy/secrets-rbac.yaml without Helm",
                     status.message
                 ),
                 kube::Error::Api(status) => status.message.clone(),

@@ -373,7 +373,8 @@ impl FakeKube {
             return respond(200, &body);
         }
         if state.forbidden.contains(plural) {
-            return failure(403, "the service account may not list this");
+            let message = format!("the service account cannot get resource \"{plural}\"");
+            return failure(403, &message);
         }
         state.reads += usize::from(parts.method == Method::GET);
         // A failed read has the same effect as a crash before the next write.

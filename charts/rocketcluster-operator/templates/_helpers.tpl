@@ -1,5 +1,6 @@
 {{- define "operator.name" -}}
-{{- if contains "rocketcluster" .Release.Name }}{{ printf "%s-operator" .Release.Name | trunc 63 | trimSuffix "-" }}{{ else }}{{ printf "%s-rocketcluster-operator" .Release.Name | trunc 63 | trimSuffix "-" }}{{ end }}
+{{- $name := printf "%s-%s" .Release.Name (.Values.nameOverride | default (contains "rocketcluster" .Release.Name | ternary "operator" "rocketcluster-operator")) }}
+{{- .Values.fullnameOverride | default $name | trunc 63 | trimSuffix "-" }}
 {{- end }}
 {{- define "operator.selector" -}}
 app.kubernetes.io/name: rocketcluster-operator
@@ -10,18 +11,24 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ include "operator.tag" . | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 {{- define "operator.tag" -}}
 {{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+{{- define "operator.image" -}}
+{{ .Values.image.repository }}/operator:{{ include "operator.tag" . }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 {{- define "operator.serviceAccount" -}}
 {{ .Values.serviceAccount.create | ternary (.Values.serviceAccount.name | default (include "operator.name" .)) (.Values.serviceAccount.name | default "default") }}
 {{- end }}
 {{- define "operator.podSecurity" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-seccompProfile: {type: RuntimeDefault}
+{{- $defaults := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- /* A platform that chooses the user of the brokers also chooses that of the operator. */}}
+{{- if .Values.clusters.userId | int64 }}{{ $defaults = merge $defaults (dict "runAsUser" 65532 "runAsGroup" 65532) }}{{ end }}
+{{- mergeOverwrite $defaults .Values.podSecurityContext | toYaml }}
 {{- end }}
 {{- define "operator.containerSecurity" -}}
 allowPrivilegeEscalation: false
@@ -42,6 +49,9 @@ capabilities: {drop: [ALL]}
 - {name: RUST_LOG, value: {{ .Values.log.level | quote }}}
 {{- with .Values.traces.endpoint }}
 - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ . | quote }}}
+{{- end }}
+{{- with .Values.extraEnv }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 {{/* The operator's permissions for the objects of a RocketCluster. */}}

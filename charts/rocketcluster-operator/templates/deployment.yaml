@@ -28,7 +28,7 @@ spec:
       securityContext: {{- include "operator.podSecurity" . | nindent 8 }}
       containers:
       - name: operator
-        image: "{{ .Values.image.repository }}/operator:{{ include "operator.tag" . }}"
+        image: {{ include "operator.image" . | quote }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
         args: [run]
         env: {{- include "operator.env" . | nindent 8 }}

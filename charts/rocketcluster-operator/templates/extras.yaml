@@ -21,9 +21,20 @@ metadata:
 spec:
   podSelector:
     matchLabels: {{- include "operator.selector" . | nindent 6 }}
-  policyTypes: [Ingress]
+  policyTypes: [Ingress{{ if .Values.networkPolicy.egress.enabled }}, Egress{{ end }}]
   ingress:
   - ports: [{port: http}]
+  {{- if .Values.networkPolicy.egress.enabled }}
+  egress:
+  # DNS, whose pods listen on 5353 in OpenShift, and the API server.
+  - ports: [{port: 53, protocol: UDP}, {port: 53}, {port: 5353, protocol: UDP}, {port: 5353}, {port: 443}, {port: 6443}]
+  - to:
+    - namespaceSelector: {}
+      podSelector: {matchExpressions: [{key: rocketcluster.io/cluster, operator: Exists}]}
+  {{- with .Values.networkPolicy.egress.additionalRules }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+  {{- end }}
 ---
 {{- end }}
 {{- if .Values.serviceMonitor.enabled }}

@@ -87,6 +87,11 @@ pub fn addresses(
             servers.push(address);
         }
     }
+    if let Some(port) = access.grpc_bootstrap_port {
+        let balancer = || ingress(&names::grpc_bootstrap(&cluster.name));
+        let host = access.host.clone().or_else(balancer);
+        found.grpc_bootstrap = host.map(|host| host_port(&host, port));
+    }
     found.name_servers = Some(servers.join(";")).filter(|list| !list.is_empty());
     found
 }
@@ -189,6 +194,16 @@ mod tests {
         assert!(main.starts_with("203.0.113.") && grpc.ends_with(":8081"));
         let (main, grpc) = master(json!({"type": "HostPort"}));
         assert!(main.ends_with(":10911") && grpc.ends_with(":8082"));
+    }
+
+    #[test]
+    fn the_bootstrap_port_replaces_the_first_broker_for_grpc_clients() {
+        let by_name = json!({"type": "NodePort", "firstPort": 30001, "host": "mq.example.org", "grpcBootstrapPort": 30000});
+        let address = found(by_name).grpc_endpoints().unwrap();
+        assert_eq!(address, "mq.example.org:30000");
+        let balanced = found(json!({"type": "LoadBalancer", "grpcBootstrapPort": 443}));
+        let address = balanced.grpc_endpoints().unwrap();
+        assert!(address.starts_with("203.0.113.") && address.ends_with(":443"));
     }
 
     #[test]

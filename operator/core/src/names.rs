@@ -42,6 +42,11 @@ pub fn broker_pod(cluster: &str, group: i32, ordinal: i32) -> String {
     format!("{cluster}-broker-{group}-{ordinal}")
 }
 
+/// Name of the Service that leads gRPC clients to any ready broker.
+pub fn grpc_bootstrap(cluster: &str) -> String {
+    format!("{cluster}-grpc")
+}
+
 /// The number of the broker group to which a pod belongs, or `None` for a name server.
 pub fn group_of(pod: &str) -> Option<i32> {
     let (of_group, _ordinal) = pod.rsplit_once('-')?;

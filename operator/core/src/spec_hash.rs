@@ -8,7 +8,7 @@
 use config::properties::config_hash;
 use serde_json::{Value, json};
 
-use crate::api::{BrokerSpec, NameServerSpec, RocketClusterSpec, SecuritySpec};
+use crate::api::{BrokerSpec, ExternalAccessSpec, NameServerSpec, RocketClusterSpec, SecuritySpec};
 use crate::keys;
 
 /// The fingerprint for each kind of pod.
@@ -37,6 +37,13 @@ impl SpecHash {
             hibernated: _,
             updates: _,
         } = spec;
+        let access = access.clone().map(|access| ExternalAccessSpec {
+            // These change only Services.
+            external_traffic_policy: None,
+            ip_family_policy: None,
+            grpc_bootstrap_port: None,
+            ..access
+        });
         let tls = security.as_ref().map(
             |SecuritySpec {
                  tls,

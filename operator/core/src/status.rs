@@ -360,8 +360,8 @@ fn grpc_status(
     observed: &ObservedCluster,
 ) -> Option<GrpcEndpointStatus> {
     (cluster.broker.groups > 0).then(|| {
-        let group = names::broker_group(&cluster.name, 0);
-        let host = names::service_host(&group, &cluster.namespace);
+        let service = names::grpc_bootstrap(&cluster.name);
+        let host = names::service_host(&service, &cluster.namespace);
         GrpcEndpointStatus {
             address: format!("{host}:{BROKER_GRPC_PORT}"),
             external_address: observed.external.grpc_endpoints(),
@@ -586,6 +586,8 @@ pub fn failed(
     let says = ConditionUpdate::new(DEGRADED, true, reason, message);
     let mut status = with_condition(known, says, generation, previous, now);
     if only_user {
+        // Deployment tools ignore the conditions of a generation that was not observed.
+        status.observed_generation = generation;
         status.conditions.retain(|c| c.type_ != RECONCILING);
         let says = ConditionUpdate::new(STALLED, true, reason, message);
         status = with_condition(status, says, generation, previous, now);

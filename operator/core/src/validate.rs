@@ -11,7 +11,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{LocalObjectReference, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, LocalObjectReference, ResourceRequirements};
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -351,6 +351,7 @@ pub fn validate(
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
     check_access(spec, groups, &mut problems);
+    check_egress(spec, &mut problems);
     for key in spec.labels.keys().filter(|key| is_reserved(key)) {
         problems.add("spec.labels", format!("{key} belongs to the operator"));
     }
@@ -558,6 +559,30 @@ fn check_access(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldE
         problems.add(
             "spec.access.firstPort",
             format!("is too high: the last broker of {groups} groups would have port {last}, and there is none above 65535"),
+        );
+    }
+    if let Some(access) = &spec.access
+        && let (Some(port), Some(first), Some(last)) =
+            (access.grpc_bootstrap_port, access.first_port, last_port)
+        && access.host.is_some()
+        && (first..=last).contains(&port)
+    {
+        problems.add(
+            "spec.access.grpcBootstrapPort",
+            format!("ports {first} to {last} belong to name servers and brokers: choose one below firstPort"),
+        );
+    }
+}
+
+/// The address of the object store is in a Secret, so only the user can write its rule.
+fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
+    let policy = &spec.network_policy;
+    let egress = policy.egress.as_ref().filter(|_| policy.enabled);
+    let uses_object_store = spec.broker.backup.is_some() || spec.broker.restore.is_some();
+    if uses_object_store && egress.is_some_and(|egress| egress.additional_rules.is_empty()) {
+        problems.add(
+            "spec.networkPolicy.egress.additionalRules",
+            "backup and restore need a rule that lets the pods reach the object store",
         );
     }
 }
@@ -805,17 +830,23 @@ fn check_storage(path: &str, storage: &StorageSpec, problems: &mut SpecFieldErro
     }
 }
 
-/// A field that adds a container to the pods takes its name from the user's sidecars.
+/// A field that adds a container to the pods takes its name from the user's containers.
 fn check_container_name(
     name: &str,
     field: &str,
     pod: &PodOverrides,
     problems: &mut SpecFieldErrors,
 ) {
-    if pod.sidecars.iter().any(|sidecar| sidecar.name == name) {
+    for (list, _) in additional_containers(pod).filter(|(_, container)| container.name == name) {
         let sentence = format!("with spec.broker.{field}, the name {name} belongs to the operator");
-        problems.add("spec.broker.pod.sidecars", sentence);
+        problems.add(format!("spec.broker.pod.{list}"), sentence);
     }
+}
+
+/// The user's containers, each with the name of its field.
+fn additional_containers(pod: &PodOverrides) -> impl Iterator<Item = (&'static str, &Container)> {
+    let sidecars = pod.sidecars.iter().map(|c| ("sidecars", c));
+    sidecars.chain(pod.init_containers.iter().map(|c| ("initContainers", c)))
 }
 
 fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
@@ -1011,7 +1042,11 @@ fn with_defaults(pod: &PodOverrides, defaults: &OperatorDefaults) -> PodOverride
 
 /// Whether a label belongs to the operator.
 fn is_reserved(key: &str) -> bool {
-    key.starts_with("app.kubernetes.io/") || is_operator_annotation(key)
+    let recommended = key.strip_prefix("app.kubernetes.io/");
+    matches!(
+        recommended,
+        Some("name" | "instance" | "component" | "managed-by")
+    ) || is_operator_annotation(key)
 }
 
 /// Whether the operator reads or writes annotations of this name.
@@ -1036,12 +1071,12 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
     }
     let mut names = vec!["broker", "namesrv", "console"];
-    for sidecar in &pod.sidecars {
-        if names.contains(&sidecar.name.as_str()) {
-            let sentence = format!("there is another container {}", sidecar.name);
-            problems.add(format!("{path}.sidecars"), sentence);
+    for (field, container) in additional_containers(pod) {
+        if names.contains(&container.name.as_str()) {
+            let sentence = format!("there is another container {}", container.name);
+            problems.add(format!("{path}.{field}"), sentence);
         }
-        names.push(&sidecar.name);
+        names.push(&container.name);
     }
     for key in pod.labels.keys().filter(|key| is_reserved(key)) {
         problems.add(
@@ -1071,6 +1106,8 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
             volume.secret.is_some(),
             volume.empty_dir.is_some(),
             volume.persistent_volume_claim.is_some(),
+            volume.projected.is_some(),
+            volume.csi.is_some(),
         ];
         if sources.iter().filter(|s| **s).count() != 1 {
             problems.add(
@@ -1080,7 +1117,8 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
         }
     }
     for mount in &pod.volume_mounts {
-        if mount.mount_path.starts_with("/etc/rocketmq") || mount.mount_path.starts_with("/data") {
+        let is_in_data = std::path::Path::new(&mount.mount_path).starts_with("/data");
+        if mount.mount_path.starts_with("/etc/rocketmq") || is_in_data {
             problems.add(
                 format!("{path}.volumeMounts"),
                 "the directories /etc/rocketmq and /data belong to the operator",

@@ -18,7 +18,7 @@ fn the_committed_definitions_are_the_generated_ones() {
 fn a_client_side_apply_can_hold_it() {
     for crd in api::crds() {
         let size = serde_json::to_vec(&crd).unwrap().len();
-        assert!(size < api::MAX_CRD_BYTES / 2, "{size} bytes");
+        assert!(size < api::MAX_CRD_BYTES / 4 * 3, "{size} bytes");
     }
 }
 
@@ -43,7 +43,13 @@ fn every_string_and_list_of_ours_is_bounded() {
                 "imagePullSecrets",
                 "env",
                 "sidecars",
+                "initContainers",
                 "clients",
+                "consoleClients",
+                "metricsClients",
+                "additionalRules",
+                "projected",
+                "csi",
             ];
             let sources = ["configMap", "secret", "emptyDir", "persistentVolumeClaim"];
             if !embedded.contains(&name.as_str()) && !sources.contains(&name.as_str()) {

@@ -460,6 +460,11 @@ async fn report_failure(
     seen: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: Error,
 ) -> Result<Action, Error> {
+    // What was read for an earlier spec must not hide the failure from the next reconcile.
+    let namespace = cluster.namespace().unwrap_or_default();
+    context
+        .snapshots
+        .invalidate(&namespace, &cluster.name_any());
     if let Err(second) = status::write_failed(context, cluster, seen, &error).await {
         tracing::debug!(%second, "status not written");
     }

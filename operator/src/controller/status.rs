@@ -90,7 +90,7 @@ pub(super) async fn write_failed(
         &status::ReconcileFailure {
             reason: error.reason(),
             message: &error.to_string(),
-            only_user: matches!(error, Error::Foreign { .. } | Error::Secret { .. }),
+            only_user: error.needs_user(),
         },
         before,
         &now,

@@ -17,7 +17,7 @@ spec:
   securityContext: {{- include "operator.podSecurity" . | nindent 4 }}
   containers:
   - name: check
-    image: "{{ .Values.image.repository }}/operator:{{ include "operator.tag" . }}"
+    image: {{ include "operator.image" . | quote }}
     imagePullPolicy: {{ .Values.image.pullPolicy }}
     args: [check]
     env: {{- include "operator.env" . | nindent 4 }}

@@ -17,6 +17,12 @@ use serde::{Deserialize, Serialize};
         .message("NodePort needs firstPort: the first of the node ports that this cluster may use"),
     validation = Rule::new("!has(self.host) || (self.type in ['NodePort', 'ClusterIP'] && has(self.firstPort))").field_path(".host")
         .message("host goes with NodePort or ClusterIP, and with firstPort; the other types find the addresses themselves"),
+    validation = Rule::new("!has(self.externalTrafficPolicy) || self.type in ['NodePort', 'LoadBalancer']").field_path(".externalTrafficPolicy")
+        .message("externalTrafficPolicy goes with NodePort or LoadBalancer"),
+    validation = Rule::new("!has(self.ipFamilyPolicy) || self.type in ['NodePort', 'LoadBalancer']").field_path(".ipFamilyPolicy")
+        .message("ipFamilyPolicy goes with NodePort or LoadBalancer"),
+    validation = Rule::new("!has(self.grpcBootstrapPort) || has(self.host) || self.type == 'LoadBalancer'").field_path(".grpcBootstrapPort")
+        .message("grpcBootstrapPort goes with host or LoadBalancer; otherwise the status lists the IPs of several brokers"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ExternalAccessSpec {
@@ -47,6 +53,55 @@ pub struct ExternalAccessSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 50)))]
     pub load_balancer_source_ranges: Vec<String>,
+    /// As in a Service. With Local, brokers see the IPs of clients, and only the node of a pod
+    /// leads to it. Default: Cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_traffic_policy: Option<ExternalTrafficPolicy>,
+    /// As in a Service. Default: SingleStack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_family_policy: Option<IpFamilyPolicy>,
+    /// A port of host, or of one more load balancer, that leads to any ready broker. Clients that
+    /// speak gRPC find all brokers from there. Default: none; they get the IPs of several brokers,
+    /// or the name of the first one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 65535))]
+    pub grpc_bootstrap_port: Option<i32>,
+}
+
+/// `externalTrafficPolicy` of a Service.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExternalTrafficPolicy {
+    Cluster,
+    Local,
+}
+
+impl ExternalTrafficPolicy {
+    /// The value for a Service.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Cluster => "Cluster",
+            Self::Local => "Local",
+        }
+    }
+}
+
+/// `ipFamilyPolicy` of a Service.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpFamilyPolicy {
+    SingleStack,
+    PreferDualStack,
+    RequireDualStack,
+}
+
+impl IpFamilyPolicy {
+    /// The value for a Service.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::SingleStack => "SingleStack",
+            Self::PreferDualStack => "PreferDualStack",
+            Self::RequireDualStack => "RequireDualStack",
+        }
+    }
 }
 
 /// How clients outside of the Kubernetes cluster reach the pods.

@@ -6,6 +6,7 @@ mod console;
 mod disruption_budget;
 mod failover;
 mod metadata_status;
+mod network_policy;
 mod pod;
 mod quota;
 mod reference;
@@ -21,7 +22,7 @@ mod updates;
 
 use std::collections::BTreeMap;
 
-pub use access::{ExternalAccessSpec, ExternalAccessType};
+pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
 pub use backup::{BackupSpec, RestoreSpec};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use disruption_budget::DisruptionBudgetSpec;
@@ -31,6 +32,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use kube::CustomResourceExt;
 pub use metadata_status::MetadataResourceStatus;
+pub use network_policy::{NetworkPolicyEgressSpec, NetworkPolicySpec};
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
 pub use quota::QuotaSpec;
 pub use rocket_backup::{
@@ -38,8 +40,8 @@ pub use rocket_backup::{
 };
 pub use rocket_cluster::{
     BrokerSpec, ClusterMode, ConfigProperties, ImageSpec, MAX_GROUPS, MAX_NAME_LENGTH,
-    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, NetworkPolicySpec, PullPolicy,
-    RocketCluster, RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
+    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, PullPolicy, RocketCluster,
+    RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
 };
 pub use rocket_consumer_group::{RocketConsumerGroup, RocketConsumerGroupSpec};
 pub use rocket_topic::{CleanupPolicy, MessageType, RocketTopic, RocketTopicSpec, TopicPermission};
@@ -133,9 +135,14 @@ pub fn crds_yaml() -> Result<String, serde_saphyr::ser::Error> {
 
 /// Fields whose types come from Kubernetes. Their descriptions would be most of the text, and
 /// `kubectl explain pod.spec` has them.
-const EMBEDDED_FIELDS: [&str; 14] = [
+const EMBEDDED_FIELDS: &[&str] = &[
     "sidecars",
+    "initContainers",
     "clients",
+    "consoleClients",
+    "metricsClients",
+    "additionalRules",
+    "csi",
     "affinity",
     "tolerations",
     "topologySpreadConstraints",

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, ConfigMapVolumeSource, Container, EmptyDirVolumeSource, EnvVar, LocalObjectReference,
-    PersistentVolumeClaimVolumeSource, SecretVolumeSource, Toleration, TopologySpreadConstraint,
+    Affinity, CSIVolumeSource, ConfigMapVolumeSource, Container, EmptyDirVolumeSource, EnvVar,
+    LocalObjectReference, PersistentVolumeClaimVolumeSource, ProjectedVolumeSource,
+    SecretVolumeSource, Toleration, TopologySpreadConstraint,
 };
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -31,8 +32,8 @@ pub enum AntiAffinity {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct PodOverrides {
-    /// Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the
-    /// operator.
+    /// Additional labels. Those under rocketcluster.io/, and name, instance, component and
+    /// managed-by under app.kubernetes.io/, belong to the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
@@ -87,6 +88,11 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub sidecars: Vec<Container>,
+    /// Containers that run before the server starts, and before a backup is restored. They can
+    /// mount the same volumes as sidecars.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    pub init_containers: Vec<Container>,
     /// Additional volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
@@ -100,8 +106,8 @@ pub struct PodOverrides {
 /// An additional volume with exactly one source.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
-    validation = Rule::new("[has(self.configMap), has(self.secret), has(self.emptyDir), has(self.persistentVolumeClaim)].filter(x, x).size() == 1")
-        .message("a volume has exactly one source: configMap, secret, emptyDir or persistentVolumeClaim"),
+    validation = Rule::new("[has(self.configMap), has(self.secret), has(self.emptyDir), has(self.persistentVolumeClaim), has(self.projected), has(self.csi)].filter(x, x).size() == 1")
+        .message("a volume has exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"),
     validation = Rule::new("!(self.name in ['data', 'config'])").field_path(".name").message("the volume names data and config belong to the operator"),
 )]
 #[serde(rename_all = "camelCase")]
@@ -117,12 +123,16 @@ pub struct ExtraVolume {
     pub empty_dir: Option<EmptyDirVolumeSource>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_volume_claim: Option<PersistentVolumeClaimVolumeSource>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projected: Option<ProjectedVolumeSource>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub csi: Option<CSIVolumeSource>,
 }
 
 /// Where an additional volume is mounted.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
-    validation = Rule::new("!self.mountPath.startsWith('/etc/rocketmq') && !self.mountPath.startsWith('/data')").field_path(".mountPath").message("the directories /etc/rocketmq and /data belong to the operator"),
+    validation = Rule::new("!self.mountPath.startsWith('/etc/rocketmq') && self.mountPath != '/data' && !self.mountPath.startsWith('/data/')").field_path(".mountPath").message("the directories /etc/rocketmq and /data belong to the operator"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ExtraMount {

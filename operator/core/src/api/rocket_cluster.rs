@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
-use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
 use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,7 @@ use super::backup::{BackupSpec, RestoreSpec};
 use super::console::ConsoleSpec;
 use super::disruption_budget::DisruptionBudgetSpec;
 use super::failover::FailoverSpec;
+use super::network_policy::NetworkPolicySpec;
 use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
 use super::security::SecuritySpec;
@@ -114,8 +114,8 @@ pub struct RocketClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSpec>,
     /// Additional labels of all objects of the cluster, for example for costs or backups. A change
-    /// restarts the pods one by one. Those under app.kubernetes.io/ and rocketcluster.io/ belong to
-    /// the operator.
+    /// restarts the pods one by one. Those under rocketcluster.io/, and name, instance, component
+    /// and managed-by under app.kubernetes.io/, belong to the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
@@ -143,19 +143,6 @@ pub struct RocketClusterSpec {
     /// default images. Changes of this spec are carried out at once.
     #[serde(default)]
     pub updates: ClusterUpdatesSpec,
-}
-
-/// A NetworkPolicy for the pods. Other connections to them are then refused.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct NetworkPolicySpec {
-    /// Admits clients, the other pods of the cluster, the operator, and readers of metrics.
-    #[serde(default)]
-    pub enabled: bool,
-    /// Who may connect as a client, as in a NetworkPolicy. Default: everybody.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 32))]
-    pub clients: Vec<NetworkPolicyPeer>,
 }
 
 /// How the brokers work together.

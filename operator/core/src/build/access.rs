@@ -5,7 +5,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, BROKER_VIP_PORT, ClusterComponent,
-    NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, broker_service, name_server_service, names,
+    NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, broker_service, grpc_bootstrap_service,
+    name_server_service, names,
 };
 use crate::api::{ExternalAccessSpec, ExternalAccessType};
 use crate::ports::external_ports;
@@ -46,6 +47,12 @@ pub(super) fn services(cluster: &ValidatedClusterSpec) -> Vec<Service> {
         access,
         vec![entry],
     )];
+    if let Some(number) = access.grpc_bootstrap_port {
+        let of_node = first.map(|_| number);
+        let open = vec![port("grpc", number, BROKER_GRPC_EXTERNAL_PORT, of_node)];
+        let own = grpc_bootstrap_service(cluster);
+        services.push(derive_service(own, kind, access, open));
+    }
     // A proxy uses the brokers' own Services.
     if kind == "ClusterIP" {
         return services;
@@ -96,6 +103,10 @@ fn derive_service(
         ports: Some(ports),
         load_balancer_class: access.load_balancer_class.clone().filter(|_| balanced),
         load_balancer_source_ranges: Some(ranges).filter(|r| balanced && !r.is_empty()),
+        external_traffic_policy: access
+            .external_traffic_policy
+            .map(|p| p.as_str().to_owned()),
+        ip_family_policy: access.ip_family_policy.map(|p| p.as_str().to_owned()),
         ..own
     });
     service

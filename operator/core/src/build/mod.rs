@@ -185,6 +185,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         services: vec![
             name_server_service(cluster),
             name_server_nodes_service(cluster),
+            grpc_bootstrap_service(cluster),
         ],
         pod_disruption_budgets: disruption_budget::build(cluster, |_| false),
         network_policies: network_policy::build(cluster).into_iter().collect(),
@@ -501,8 +502,32 @@ fn name_server_nodes_service(cluster: &ValidatedClusterSpec) -> Service {
     }
 }
 
-/// The headless Service of a group: DNS names of its pods, for replication.
+/// The Service that gRPC clients ask first. Any ready broker tells them the routes.
+fn grpc_bootstrap_service(cluster: &ValidatedClusterSpec) -> Service {
+    let brokers = Some(ClusterComponent::Broker);
+    Service {
+        metadata: meta(cluster, names::grpc_bootstrap(&cluster.name), brokers, None),
+        spec: Some(ServiceSpec {
+            type_: Some("ClusterIP".to_owned()),
+            selector: Some(selector(&cluster.name, brokers, None)),
+            ports: Some(ports(&[("grpc", BROKER_GRPC_PORT)])),
+            ..ServiceSpec::default()
+        }),
+        ..Service::default()
+    }
+}
+
+/// The headless Service of a group: DNS names of its pods, for replication. It lists the ports
+/// that are reached at the IPs of pods, because a service mesh routes only those.
 fn broker_group_service(cluster: &ValidatedClusterSpec, group: i32) -> Service {
+    let mut open = vec![
+        ("remoting", BROKER_PORT),
+        replication_port(cluster.mode),
+        ("http", BROKER_HTTP_PORT),
+    ];
+    if cluster.broker.backup.is_some() {
+        open.push(("backup", BACKUP_PORT));
+    }
     Service {
         metadata: meta(
             cluster,
@@ -519,11 +544,7 @@ fn broker_group_service(cluster: &ValidatedClusterSpec, group: i32) -> Service {
                 Some(ClusterComponent::Broker),
                 Some(group),
             )),
-            ports: Some(ports(&[
-                ("remoting", BROKER_PORT),
-                replication_port(cluster.mode),
-                ("http", BROKER_HTTP_PORT),
-            ])),
+            ports: Some(ports(&open)),
             ..ServiceSpec::default()
         }),
         ..Service::default()

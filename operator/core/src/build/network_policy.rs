@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort,
-    NetworkPolicySpec,
+    NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
+    NetworkPolicyPort, NetworkPolicySpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -18,6 +18,9 @@ use crate::validate::ValidatedClusterSpec;
 
 /// The label with which Kubernetes marks every namespace.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+const DNS_PORT: i32 = 53;
+/// A policy sees the port behind a Service, and the DNS pods of OpenShift listen on this one.
+const OPENSHIFT_DNS_PORT: i32 = 5353;
 
 /// Admits clients, the other pods of the cluster, the operator, and readers of metrics. Probes come
 /// from the node, which every policy admits.
@@ -47,38 +50,57 @@ pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
     if cluster.access.is_some() {
         client_ports.extend([NAME_SERVER_EXTERNAL_PORT, BROKER_GRPC_EXTERNAL_PORT]);
     }
-    if cluster.console.is_some() {
-        client_ports.push(CONSOLE_PORT);
-    }
     let mut metrics_ports = vec![NAME_SERVER_HTTP_PORT, BROKER_HTTP_PORT];
     if cluster.broker.backup.is_some() {
         metrics_ports.push(BACKUP_PORT);
     }
+    let spec = &cluster.network_policy;
     // No peer means everybody.
-    let clients = match cluster.network_policy.clients.as_slice() {
-        [] => None,
-        some => Some([some, &[operator]].concat()),
+    let admit = |peers: &[NetworkPolicyPeer], also: &[NetworkPolicyPeer], open: &[i32]| {
+        NetworkPolicyIngressRule {
+            from: (!peers.is_empty()).then(|| [peers, also].concat()),
+            ports: Some(ports("TCP", open)),
+        }
     };
+    let operator = [operator];
+    let mut ingress = vec![
+        NetworkPolicyIngressRule {
+            from: Some(vec![members.clone()]),
+            ports: None,
+        },
+        admit(&spec.clients, &operator, &client_ports),
+        admit(&spec.metrics_clients, &operator, &metrics_ports),
+    ];
+    if cluster.console.is_some() {
+        ingress.push(match spec.console_clients.as_slice() {
+            [] => admit(&spec.clients, &operator, &[CONSOLE_PORT]),
+            peers => admit(peers, &[], &[CONSOLE_PORT]),
+        });
+    }
+    let egress = spec.egress.as_ref().map(|egress| {
+        let dns = ["UDP", "TCP"].map(|protocol| ports(protocol, &[DNS_PORT, OPENSHIFT_DNS_PORT]));
+        let own = [
+            NetworkPolicyEgressRule {
+                to: Some(vec![members]),
+                ports: None,
+            },
+            // The DNS server may be a pod, or a cache on the node.
+            NetworkPolicyEgressRule {
+                to: None,
+                ports: Some(dns.concat()),
+            },
+        ];
+        [&own, egress.additional_rules.as_slice()].concat()
+    });
+    let mut policy_types = vec!["Ingress".to_owned()];
+    policy_types.extend(egress.as_ref().map(|_| "Egress".to_owned()));
     Some(NetworkPolicy {
         metadata: meta(cluster, names::network_policy(&cluster.name), None, None),
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(matching(pods)),
-            policy_types: Some(vec!["Ingress".to_owned()]),
-            ingress: Some(vec![
-                NetworkPolicyIngressRule {
-                    from: Some(vec![members]),
-                    ports: None,
-                },
-                NetworkPolicyIngressRule {
-                    from: clients,
-                    ports: Some(ports(&client_ports)),
-                },
-                NetworkPolicyIngressRule {
-                    from: None,
-                    ports: Some(ports(&metrics_ports)),
-                },
-            ]),
-            egress: None,
+            policy_types: Some(policy_types),
+            ingress: Some(ingress),
+            egress,
         }),
     })
 }
@@ -90,10 +112,10 @@ fn matching(labels: BTreeMap<String, String>) -> LabelSelector {
     }
 }
 
-fn ports(ports: &[i32]) -> Vec<NetworkPolicyPort> {
+fn ports(protocol: &str, ports: &[i32]) -> Vec<NetworkPolicyPort> {
     let port = |port: &i32| NetworkPolicyPort {
         port: Some(IntOrString::Int(*port)),
-        protocol: Some("TCP".to_owned()),
+        protocol: Some(protocol.to_owned()),
         end_port: None,
     };
     ports.iter().map(port).collect()

@@ -47,6 +47,8 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
         ),
         ClusterComponent::NameServer | ClusterComponent::Console => (None, None),
     };
+    let mut init_containers = overrides.init_containers.clone();
+    init_containers.extend(restore);
     let mut all_labels = overrides.labels.clone();
     all_labels.extend(labels(pod.cluster, Some(pod.component), pod.group));
     PodTemplateSpec {
@@ -78,7 +80,7 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
             priority_class_name: overrides.priority_class_name.clone(),
             image_pull_secrets: Some(overrides.image_pull_secrets.clone())
                 .filter(|list| !list.is_empty()),
-            init_containers: restore.map(|container| vec![container]),
+            init_containers: Some(init_containers).filter(|list| !list.is_empty()),
             containers: iter::once(container(pod))
                 .chain(backup)
                 .chain(overrides.sidecars.clone())
@@ -325,6 +327,8 @@ fn volumes(pod: &PodTemplateParams<'_>) -> Vec<Volume> {
         secret: volume.secret.clone(),
         empty_dir: volume.empty_dir.clone(),
         persistent_volume_claim: volume.persistent_volume_claim.clone(),
+        projected: volume.projected.clone(),
+        csi: volume.csi.clone(),
         ..Volume::default()
     }));
     volumes

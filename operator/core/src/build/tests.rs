@@ -46,6 +46,7 @@ fn the_objects_of_a_multi_master_cluster() {
             "ConfigMap demo-broker-1",
             "Service demo-namesrv",
             "Service demo-namesrv-nodes",
+            "Service demo-grpc",
             "Service demo-broker-0",
             "Service demo-broker-0-0",
             "Service demo-broker-1",
@@ -627,6 +628,108 @@ fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
 }
 
 #[test]
+fn console_and_metrics_have_their_own_peers() {
+    let peer = |app: &str| json!({"podSelector": {"matchLabels": {"app": app}}});
+    let policy = json!({"enabled": true, "clients": [peer("shop")], "consoleClients": [peer("proxy")], "metricsClients": [peer("prometheus")]});
+    let objects = built(
+        json!({"mode": "dledger", "networkPolicy": policy, "console": {}, "broker": {"backup": {"to": "s3://b"}}}),
+    );
+    let policy = serde_json::to_value(&objects.network_policies[0].spec).unwrap();
+    let admitted = |port: i32| -> Vec<Value> {
+        let rules = policy["ingress"].as_array().unwrap().iter();
+        let opens = |rule: &&Value| {
+            rule["ports"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(|p| p["port"] == port))
+        };
+        rules
+            .filter(opens)
+            .flat_map(|rule| rule["from"].as_array().unwrap().clone())
+            .collect()
+    };
+    let operator =
+        json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}}});
+    assert_eq!(admitted(CONSOLE_PORT), [peer("proxy")]);
+    assert_eq!(admitted(BROKER_PORT), [peer("shop"), operator.clone()]);
+    for port in [NAME_SERVER_HTTP_PORT, BROKER_HTTP_PORT, BACKUP_PORT] {
+        assert_eq!(admitted(port), [peer("prometheus"), operator.clone()]);
+    }
+    assert_eq!(policy["policyTypes"], json!(["Ingress"]));
+}
+
+#[test]
+fn egress_is_allowed_to_members_dns_and_what_the_user_adds() {
+    let s3 = json!({"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]});
+    let policy = json!({"enabled": true, "egress": {"additionalRules": [s3]}});
+    let objects = built(json!({"mode": "dledger", "networkPolicy": policy}));
+    let policy = serde_json::to_value(&objects.network_policies[0].spec).unwrap();
+    assert_eq!(policy["policyTypes"], json!(["Ingress", "Egress"]));
+    let [members, dns, own] = &policy["egress"].as_array().unwrap()[..] else {
+        panic!("{policy}");
+    };
+    assert_eq!(
+        *members,
+        json!({"to": [{"podSelector": policy["podSelector"]}]})
+    );
+    assert_eq!(dns["ports"][0], json!({"port": 53, "protocol": "UDP"}));
+    assert_eq!(*own, s3);
+}
+
+#[test]
+fn pods_take_what_platforms_add() {
+    let pod = json!({
+        "initContainers": [{"name": "wait", "image": "x"}],
+        "volumes": [{"name": "vault", "csi": {"driver": "secrets.example.org"}}, {"name": "token", "projected": {"sources": []}}],
+        "volumeMounts": [{"name": "vault", "mountPath": "/database"}],
+    });
+    let labels = json!({"app.kubernetes.io/part-of": "shop"});
+    let broker = json!({"pod": pod, "restore": {"from": "s3://b"}});
+    let objects = built(json!({"mode": "single-master", "labels": labels, "broker": broker}));
+    let set = serde_json::to_value(&objects.stateful_sets[1].spec).unwrap();
+    let (meta, spec) = (&set["template"]["metadata"], &set["template"]["spec"]);
+    assert_eq!(meta["labels"]["app.kubernetes.io/part-of"], "shop");
+    let first = spec["initContainers"].as_array().unwrap().iter();
+    assert_eq!(Vec::from_iter(first.map(|c| &c["name"])), ["wait", RESTORE]);
+    for volume in pod["volumes"].as_array().unwrap() {
+        assert!(spec["volumes"].as_array().unwrap().contains(volume));
+    }
+}
+
+#[test]
+fn services_for_clients_outside_take_the_policies_of_the_spec() {
+    let access = json!({"type": "NodePort", "firstPort": 30001, "host": "mq.example.org"});
+    let mut more = access.clone();
+    more["externalTrafficPolicy"] = json!("Local");
+    more["ipFamilyPolicy"] = json!("PreferDualStack");
+    more["grpcBootstrapPort"] = json!(30000);
+    let [plain, objects] =
+        [access, more].map(|a| built(json!({"mode": "multi-master", "access": a})));
+    assert_eq!(
+        plain.stateful_sets, objects.stateful_sets,
+        "no pod restarts"
+    );
+    let mut outside = BTreeMap::new();
+    for service in &objects.services {
+        let spec = serde_json::to_value(&service.spec).unwrap();
+        let is_outside = spec["type"] == "NodePort";
+        assert_eq!(spec["externalTrafficPolicy"] == "Local", is_outside);
+        assert_eq!(spec["ipFamilyPolicy"] == "PreferDualStack", is_outside);
+        outside.extend(is_outside.then(|| (service.metadata.name.clone().unwrap(), spec)));
+    }
+    let bootstrap = &outside["demo-grpc-external"];
+    assert_eq!(bootstrap["ports"][0]["nodePort"], 30000);
+    assert_eq!(
+        bootstrap["ports"][0]["targetPort"],
+        BROKER_GRPC_EXTERNAL_PORT
+    );
+    assert_eq!(
+        bootstrap["selector"],
+        json!({LABEL_CLUSTER: "demo", LABEL_COMPONENT: "broker"})
+    );
+    assert!(bootstrap["publishNotReadyAddresses"].is_null());
+}
+
+#[test]
 fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     let with = |console: Value| built(json!({"mode": "multi-master", "console": console}));
     let without = names_of(&built(json!({"mode": "multi-master"})));
@@ -687,8 +790,7 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     assert_eq!(open.stateful_sets, plain.stateful_sets);
     let policy = json!({"mode": "dledger", "networkPolicy": {"enabled": true}, "console": {}});
     let policy = serde_json::to_value(&built(policy).network_policies[0].spec).unwrap();
-    let ports = policy["ingress"][1]["ports"].as_array().unwrap();
-    assert!(ports.iter().any(|port| port["port"] == 8090));
+    assert_eq!(policy["ingress"][3]["ports"][0]["port"], 8090);
 }
 
 /// The port of a broker for gRPC clients outside, from the Service to the process.

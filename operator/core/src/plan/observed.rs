@@ -272,6 +272,8 @@ pub struct ExternalAddresses {
     pub brokers: BTreeMap<String, String>,
     /// The same for clients that speak gRPC.
     pub grpc: BTreeMap<String, String>,
+    /// `host:port` that leads gRPC clients to any ready broker, if there is one.
+    pub grpc_bootstrap: Option<String>,
     /// `host:port;host:port` of the name servers.
     pub name_servers: Option<String>,
     /// What is still missing, as a sentence.
@@ -285,6 +287,9 @@ impl ExternalAddresses {
     /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's
     /// clients take several IPs, but only one name.
     pub fn grpc_endpoints(&self) -> Option<String> {
+        if self.grpc_bootstrap.is_some() {
+            return self.grpc_bootstrap.clone();
+        }
         let all = || self.grpc.values().map(String::as_str);
         let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
         let ips: Vec<&str> = ips.take(MAX_GRPC_ENDPOINTS).collect();

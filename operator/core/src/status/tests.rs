@@ -375,13 +375,17 @@ fn a_roll_of_many_pods_is_no_long_wait() {
 
 /// Runs the health check for Argo CD, as Argo CD does, and returns its verdict.
 fn argo_health(spec: serde_json::Value, status: &RocketClusterStatus) -> String {
+    argo_health_of("RocketCluster", spec, &json!(status))
+}
+
+fn argo_health_of(kind: &str, spec: serde_json::Value, status: &serde_json::Value) -> String {
     let file = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../deploy/argocd/health.yaml"
     );
     let patch: serde_json::Value =
         serde_saphyr::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
-    let script = &patch["data"]["resource.customizations.health.rocketcluster.io_RocketCluster"];
+    let script = &patch["data"][format!("resource.customizations.health.rocketcluster.io_{kind}")];
     let lua = mlua::Lua::new();
     let object = json!({"metadata": {"generation": 3}, "spec": spec, "status": status});
     let object = mlua::LuaSerdeExt::to_value(&lua, &object).unwrap();
@@ -389,6 +393,34 @@ fn argo_health(spec: serde_json::Value, status: &RocketClusterStatus) -> String 
     let verdict: mlua::Table = lua.load(script.as_str().unwrap()).eval().unwrap();
     assert!(!verdict.get::<String>("message").unwrap().is_empty());
     verdict.get("status").unwrap()
+}
+
+#[test]
+fn argo_cd_has_a_check_for_every_other_kind() {
+    let kinds = crate::api::crds()
+        .into_iter()
+        .map(|crd| crd.spec.names.kind);
+    for kind in kinds.filter(|kind| kind != "RocketCluster") {
+        let is = |kind: &str, status: &str| json!({"type": kind, "status": status, "message": "m"});
+        for (generation, conditions, health) in [
+            (-1, json!([]), "Progressing"),
+            (2, json!([is(READY, "True")]), "Progressing"),
+            (3, json!([is(READY, "True")]), "Healthy"),
+            (3, json!([is(READY, "False")]), "Progressing"),
+            (
+                3,
+                json!([is(READY, "False"), is(STALLED, "True")]),
+                "Degraded",
+            ),
+        ] {
+            let status = json!({"observedGeneration": generation, "conditions": conditions});
+            assert_eq!(
+                argo_health_of(&kind, json!({}), &status),
+                health,
+                "{kind}: {status}"
+            );
+        }
+    }
 }
 
 #[test]

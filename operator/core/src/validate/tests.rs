@@ -604,3 +604,35 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
         assert!(refusal.contains(says), "{says}: {refusal}");
     }
 }
+
+#[test]
+fn what_platforms_add_must_not_collide_with_the_operator() {
+    let init = |name: &str| json!([{"name": name, "image": "x"}]);
+    for (mut spec, says) in [
+        (
+            json!({"labels": {"app.kubernetes.io/managed-by": "me"}}),
+            "spec.labels",
+        ),
+        (
+            json!({"broker": {"pod": {"sidecars": init("x"), "initContainers": init("x")}}}),
+            "initContainers: there is another container x",
+        ),
+        (
+            json!({"broker": {"restore": {"from": "s3://b"}, "pod": {"initContainers": init("restore")}}}),
+            "initContainers: with spec.broker.restore",
+        ),
+        (
+            json!({"access": {"type": "NodePort", "host": "mq", "firstPort": 30000, "grpcBootstrapPort": 30005}}),
+            "choose one below firstPort",
+        ),
+        (
+            json!({"networkPolicy": {"enabled": true, "egress": {}}, "broker": {"backup": {"to": "s3://b"}}}),
+            "reach the object store",
+        ),
+    ] {
+        spec["mode"] = json!("single-master");
+        let cluster = RocketCluster::new("demo", serde_json::from_value(spec).unwrap());
+        let problems = validate(&cluster, &OperatorDefaults::default()).unwrap_err();
+        assert!(problems.to_string().contains(says), "{problems}");
+    }
+}

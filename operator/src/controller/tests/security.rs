@@ -251,3 +251,25 @@ async fn users_without_tls_cause_one_warning_until_tls_is_added() {
     let status = fake.get("rocketclusters", "demo").unwrap()["status"].to_string();
     assert!(!status.contains("SecurityWarning"), "{status}");
 }
+
+#[tokio::test]
+async fn a_missing_permission_for_secrets_stalls_this_generation_and_names_the_remedy() {
+    let (fake, context) = running(json!({"mode": "2m-2s-async"})).await;
+    fake.state().forbidden.insert("secrets");
+    fake.user_applies("demo", secure(&json!({})));
+    // This one writes the default number of groups, which is another generation.
+    reconcile_once(&fake, &context, "demo").await.unwrap_err();
+    for _ in 0..2 {
+        reconcile_once(&fake, &context, "demo").await.unwrap_err();
+        let (status, _, message) = condition(&fake, "demo", "Stalled");
+        assert_eq!(status, "True");
+        assert!(message.contains("clusters.security=true"), "{message}");
+        let cluster = fake.get("rocketclusters", "demo").unwrap();
+        assert_eq!(
+            cluster["status"]["observedGeneration"],
+            cluster["metadata"]["generation"]
+        );
+    }
+    fake.state().forbidden.clear();
+    converge(&fake, &context, "demo").await;
+}
