@@ -7693,6 +7693,27 @@ spec:
                       TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept
                       TLS, with certificates that nobody can check.
                     properties:
+                      caRenewal:
+                        description: |-
+                          The renewal of the operator's own authority. It also begins by itself, a year before the
+                          authority expires. No pod restarts.
+                        properties:
+                          generation:
+                            default: 1
+                            description: A higher number than before begins a renewal.
+                            format: int32
+                            maximum: 1000.0
+                            minimum: 1.0
+                            type: integer
+                          overlapSeconds:
+                            description: |-
+                              The time that clients get to take over what is new. 0 revokes the old credential. Default:
+                              7 days for a password; 30 days for each of the two waits of an authority.
+                            format: int32
+                            maximum: 7776000.0
+                            minimum: 0.0
+                            type: integer
+                        type: object
                       mode:
                         default: Permissive
                         description: |-

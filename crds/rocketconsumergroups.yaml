@@ -96,7 +96,7 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: The status of a topic or consumer group, written by the operator.
+            description: The status of a topic, consumer group or user, written by the operator.
             properties:
               brokerGroups:
                 description: "`2/2`: broker groups that have it as requested, of all."

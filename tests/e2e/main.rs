@@ -10,6 +10,7 @@ mod access;
 mod backup;
 mod clients;
 mod console;
+mod credentials;
 mod failover;
 mod kubernetes;
 mod maintenance;

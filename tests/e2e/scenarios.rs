@@ -23,6 +23,7 @@ use crate::backup::{
 };
 use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
+use crate::credentials::credentials_are_renewed_under_load;
 use crate::failover::a_slave_takes_over_from_a_lost_machine;
 use crate::kubernetes::{
     NamespacedResource, OPERATOR_NAMESPACE, RestartTracker, TestEnvironment, TestNamespace,
@@ -90,6 +91,7 @@ scenarios! {
     a_new_image_rolls_everything_one_by_one;
     a_changed_key_rolls_the_brokers_one_by_one;
     users_sign_in_and_others_are_refused;
+    credentials_are_renewed_under_load;
     topics_and_groups_are_objects;
     a_new_dledger_group_begins_with_the_backup_of_another;
     a_new_cluster_begins_with_the_backup_of_another;

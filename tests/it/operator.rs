@@ -211,6 +211,56 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     rig.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
+    use operator_core::api::{RocketConsumerGroup, RocketTopic};
+    let rig = TestCluster::start().await;
+    let (address, brokers) = (rig.broker_address(), RemotingMetadataAdmin::default());
+    let (topic, group) = (
+        MetadataResourceKind::Topic,
+        MetadataResourceKind::ConsumerGroup,
+    );
+    // Few names are read one by one, and many with the whole table.
+    for (kind, count, mut spec) in [
+        (
+            topic,
+            2,
+            json!({"cleanupPolicy": "Compaction", "quota": {"connections": 1}}),
+        ),
+        (topic, 100, json!({"messageType": "FIFO", "quota": {}})),
+        (group, 2, json!({"maxRetries": 3})),
+        (group, 100, json!({"maxRetries": 4})),
+    ] {
+        spec["cluster"] = json!("demo");
+        let declare = |number| {
+            let object = json!({"metadata": {"name": format!("n{number}")}, "spec": spec});
+            if kind == topic {
+                serde_json::from_value::<RocketTopic>(object)
+                    .unwrap()
+                    .declaration()
+            } else {
+                serde_json::from_value::<RocketConsumerGroup>(object)
+                    .unwrap()
+                    .declaration()
+            }
+        };
+        let declared: Vec<DesiredMetadata> = (0..count).map(declare).collect();
+        let names = declared.iter().map(|object| object.name.clone()).collect();
+        let changes = async || {
+            let table = brokers.table(&address, kind, &names).await.unwrap();
+            let group = BrokerGroupMetadata::new("broker-a", Ok(table));
+            plan(kind, &declared, &[group], &[].into()).changes
+        };
+        let version = async || brokers.version(&address, kind).await.unwrap().unwrap();
+        let (before, batch) = (version().await, changes().await);
+        assert_eq!((batch.len(), version().await), (count, before));
+        brokers.change(&address, &batch).await.unwrap();
+        assert_eq!(changes().await, []);
+        assert_ne!(version().await, before);
+    }
+    rig.stop().await;
+}
+
 /// A RocketUser with these fields and a password.
 fn user(mut spec: serde_json::Value) -> DesiredMetadata {
     spec["cluster"] = json!("demo");
@@ -269,7 +319,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     ] {
         let user = user(spec);
         let change = changes(&user).await.remove(0);
-        brokers.change(&address, &change).await.unwrap();
+        brokers.change(&address, &[change]).await.unwrap();
         // Otherwise the operator would change the user again and again.
         assert_eq!(changes(&user).await, []);
     }

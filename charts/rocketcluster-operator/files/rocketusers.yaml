@@ -3,6 +3,8 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  labels:
+    servicebinding.io/provisioned-service: "true"
   name: rocketusers.rocketcluster.io
 spec:
   group: rocketcluster.io
@@ -43,6 +45,11 @@ spec:
           spec:
             description: A user of a RocketCluster.
             properties:
+              clientCertificate:
+                description: |-
+                  Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
+                  spec.security.tls without secretName.
+                type: boolean
               cluster:
                 description: |-
                   The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
@@ -70,6 +77,27 @@ spec:
                   type: string
                 maxItems: 256
                 type: array
+              passwordRenewal:
+                description: |-
+                  A new password, while the old one stays valid for some time. It comes with a new username
+                  in the Secret: NAME@GENERATION.
+                properties:
+                  generation:
+                    default: 1
+                    description: A higher number than before begins a renewal.
+                    format: int32
+                    maximum: 1000.0
+                    minimum: 1.0
+                    type: integer
+                  overlapSeconds:
+                    description: |-
+                      The time that clients get to take over what is new. 0 revokes the old credential. Default:
+                      7 days for a password; 30 days for each of the two waits of an authority.
+                    format: int32
+                    maximum: 7776000.0
+                    minimum: 0.0
+                    type: integer
+                type: object
               permissions:
                 description: |-
                   Other permissions, one for each resource. It replaces what the lists above say about this
@@ -201,8 +229,17 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: The status of a topic or consumer group, written by the operator.
+            description: The status of a topic, consumer group or user, written by the operator.
             properties:
+              binding:
+                description: The Secret with all that an application needs, as servicebinding.io defines it.
+                properties:
+                  name:
+                    description: The name of the Secret.
+                    type: string
+                required:
+                - name
+                type: object
               brokerGroups:
                 description: "`2/2`: broker groups that have it as requested, of all."
                 type: string
@@ -236,6 +273,27 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              credentials:
+                description: The accounts that all brokers had when the user was last ready.
+                properties:
+                  previousUsername:
+                    description: The account from before a renewal, while it is still valid.
+                    type: string
+                  since:
+                    description: Since when it is there. The overlap of a renewal begins at this time.
+                    format: date-time
+                    type: string
+                  uid:
+                    description: The uid of the object that gave them their passwords.
+                    type: string
+                  username:
+                    description: The account in the Secret.
+                    type: string
+                required:
+                - since
+                - uid
+                - username
+                type: object
               name:
                 description: The name in RocketMQ.
                 type: string

@@ -1,5 +1,7 @@
 //! The content of the Secrets with passwords and certificates.
 
+pub mod authority;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use rcgen::{
 };
 use serde_json::json;
 
+use crate::api::RocketClusterStatus;
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
@@ -25,6 +28,13 @@ pub const CA_CERTIFICATE: &str = "ca.crt";
 /// Keys of the brokers' Secret, with the names of the keys of `broker.conf` for which they are.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
+/// The key that makes a Secret a binding of servicebinding.io.
+pub const BINDING_TYPE: &str = "type";
+
+/// The value of a key; empty if it is absent.
+fn value<'a>(data: &'a SecretData, key: &str) -> &'a str {
+    data.get(key).map_or("", String::as_str)
+}
 
 /// Name of the first user, unless the Secret was there before.
 pub const ADMIN: &str = "admin";
@@ -46,6 +56,39 @@ pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> SecretData {
     [(USERNAME, name.to_owned()), (PASSWORD, password)]
         .map(|(key, value)| (key.to_owned(), value))
         .into()
+}
+
+/// The keys of a user's Secret that say where the cluster is. `type`, `provider`, `host` and `port`
+/// are those of the Service Binding Specification for Kubernetes 1.1.
+pub fn binding(status: Option<&RocketClusterStatus>) -> SecretData {
+    let name_server = status.and_then(|status| Some(&*status.name_servers.as_ref()?.address));
+    let grpc = status.and_then(|status| Some(&*status.grpc.as_ref()?.address));
+    let (host, port) = name_server.and_then(|all| all.rsplit_once(':')).unzip();
+    [
+        (BINDING_TYPE, Some("rocketmq")),
+        ("provider", Some("rocketcluster")),
+        ("host", host),
+        ("port", port),
+        ("name-server-address", name_server),
+        ("grpc-address", grpc),
+    ]
+    .into_iter()
+    .filter_map(|(key, text)| Some((key.to_owned(), text?.to_owned())))
+    .collect()
+}
+
+/// The certificates of these PEM texts in their order, each once. `None` if there are none.
+pub fn merge_bundles(bundles: impl Iterator<Item = String>) -> Option<String> {
+    const END: &str = "-----END CERTIFICATE-----";
+    let mut merged = String::new();
+    for bundle in bundles {
+        for block in bundle.split_inclusive(END).map(str::trim) {
+            if block.ends_with(END) && !merged.contains(block) {
+                merged.extend([block, "\n"]);
+            }
+        }
+    }
+    Some(merged).filter(|merged| !merged.is_empty())
 }
 
 /// The brokers' Secret: their own user, and the values of their keys.
@@ -73,7 +116,7 @@ pub enum InvalidSecret {
 /// Why nobody can sign in with the user in a Secret, if so.
 pub fn check_user(data: &SecretData) -> Result<(), InvalidSecret> {
     for key in [USERNAME, PASSWORD] {
-        let text = data.get(key).map_or("", String::as_str);
+        let text = value(data, key);
         if text.is_empty() {
             return Err(InvalidSecret::MissingKey(key));
         }
@@ -107,7 +150,7 @@ pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
 const DAY: u64 = 86_400;
 /// How long the operator's own authority is valid.
 const CA_VALIDITY_DAYS: u64 = 3_650;
-/// How long a certificate of the servers is valid.
+/// How long a certificate of the servers or of a user is valid.
 const CERTIFICATE_DAYS: u64 = 365;
 /// A certificate is renewed when it is valid for less than this time.
 const RENEW_BEFORE_DAYS: i64 = 120;
@@ -165,12 +208,7 @@ pub fn issue_certificate(
     authority: &SecretData,
     now: i64,
 ) -> Result<SecretData, rcgen::Error> {
-    let text = |key: &str| authority.get(key).map_or("", String::as_str);
     let (name, namespace) = (&cluster.name, &cluster.namespace);
-    let issuer = Issuer::new(
-        ca_parameters(name, now)?,
-        KeyPair::from_pem(text(PRIVATE_KEY))?,
-    );
     let servers = names::name_server(name);
     let hosts = vec![
         servers.clone(),
@@ -180,15 +218,39 @@ pub fn issue_certificate(
         "localhost".to_owned(),
     ];
     let mut parameters = parameters(&servers, hosts, now, CERTIFICATE_DAYS)?;
+    parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    sign(name, parameters, authority, now)
+}
+
+/// A new certificate for a user. It is not valid for a server, so its holder cannot replicate or
+/// change a name server.
+pub fn issue_client_certificate(
+    cluster: &str,
+    user: &str,
+    authority: &SecretData,
+    now: i64,
+) -> Result<SecretData, rcgen::Error> {
+    let parameters = parameters(user, Vec::new(), now, CERTIFICATE_DAYS)?;
+    sign(cluster, parameters, authority, now)
+}
+
+/// Makes a key and a certificate, which is valid for a client and whatever `parameters` say.
+fn sign(
+    cluster: &str,
+    mut parameters: CertificateParams,
+    ca: &SecretData,
+    now: i64,
+) -> Result<SecretData, rcgen::Error> {
+    let issuer = Issuer::new(
+        ca_parameters(cluster, now)?,
+        KeyPair::from_pem(value(ca, PRIVATE_KEY))?,
+    );
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    parameters.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
+    (parameters.extended_key_usages).push(ExtendedKeyUsagePurpose::ClientAuth);
     let key = KeyPair::generate()?;
     let mut made = pair(parameters.signed_by(&key, &issuer)?.pem(), &key);
-    made.insert(CA_CERTIFICATE.to_owned(), text(CERTIFICATE).to_owned());
+    made.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(ca));
     Ok(made)
 }
 

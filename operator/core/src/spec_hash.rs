@@ -44,6 +44,11 @@ impl SpecHash {
             grpc_bootstrap_port: None,
             ..access
         });
+        // Servers read new certificates while they run.
+        let mut security = security.clone();
+        if let Some(tls) = security.as_mut().and_then(|all| all.tls.as_mut()) {
+            tls.ca_renewal = None;
+        }
         let tls = security.as_ref().map(
             |SecuritySpec {
                  tls,

@@ -9,14 +9,16 @@
 //! the operator notes the names that are to be deleted with their objects, and looks for those that
 //! have no object any more.
 
+pub mod accounts;
 mod patch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use protocol::body::{PERM_READ, PERM_WRITE, PolicyEntryInfo};
 use protocol::quota::Quota;
 
+use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
 use crate::api::{
@@ -80,7 +82,8 @@ pub struct DesiredMetadata {
     pub when_deleted: VolumeRetentionPolicy,
     /// The Secret of a user. Its password becomes part of the patch.
     pub secret: Option<String>,
-    /// Why the brokers cannot get it yet, as a sentence: only the user can help.
+    pub options: UserSecretOptions,
+    /// What is wrong with the Secret, as a sentence: only the user can help.
     pub problem: Option<String>,
     pub status: Option<MetadataResourceStatus>,
 }
@@ -177,6 +180,7 @@ fn declaration(
         patch,
         when_deleted,
         secret: None,
+        options: UserSecretOptions::default(),
         problem: None,
         status: status.cloned(),
         object,
@@ -202,6 +206,10 @@ impl MetadataCustomResource for RocketUser {
         let secret = spec.secret_name.clone();
         DesiredMetadata {
             secret: Some(secret.unwrap_or_else(|| names::user_secret(object))),
+            options: UserSecretOptions {
+                renewal: spec.password_renewal.unwrap_or_default(),
+                client_certificate: spec.client_certificate,
+            },
             ..declaration(
                 &self.metadata,
                 spec.user.as_ref(),
@@ -280,19 +288,13 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         }),
         when_deleted: VolumeRetentionPolicy::Retain,
         secret: None,
+        options: UserSecretOptions::default(),
         problem: None,
         status: None,
     }
 }
 
 impl DesiredMetadata {
-    /// Whether the operator has applied this very object to the brokers, according to its status.
-    pub fn was_applied(&self) -> bool {
-        self.status
-            .as_ref()
-            .is_some_and(|status| status.broker_groups.is_some())
-    }
-
     /// Adds the password of a user.
     pub fn set_password(&mut self, password: &str) {
         if let MetadataPatch::User(user) = &mut self.patch {
@@ -400,8 +402,9 @@ pub fn plan(
             // Until a group is gone, consumers read from it.
             let is_left_out = broker.leaves && kind != MetadataResourceKind::User
                 || broker.without.contains(*name);
-            let is_impossible =
-                owner.problem.is_some() || owner.patch.conflicting_cleanup_policy(before).is_some();
+            let is_impossible = owner.lacks_password()
+                && (before.is_none() || owner.problem.is_some())
+                || owner.patch.conflicting_cleanup_policy(before).is_some();
             if before.is_none() && is_left_out || is_impossible {
                 continue;
             }
@@ -436,9 +439,11 @@ pub fn plan(
 }
 
 /// The oldest object of each name. Objects of the same second are ordered by their names.
-fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
+pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
     let mut owners: BTreeMap<&str, &DesiredMetadata> = BTreeMap::new();
-    let age = |d: &DesiredMetadata| (d.created.as_ref().map(|time| time.0), d.object.clone());
+    fn age(declaration: &DesiredMetadata) -> (Option<&Time>, &str) {
+        (declaration.created.as_ref(), &declaration.object)
+    }
     for declaration in declarations {
         let owner = owners.entry(&declaration.name).or_insert(declaration);
         if age(declaration) < age(owner) {
@@ -492,7 +497,7 @@ pub fn blocked_status(
 ) -> MetadataResourceStatus {
     let ready = ConditionUpdate::new(READY, false, held.reason, &held.message);
     let goes_on = ConditionUpdate::new(RECONCILING, true, held.reason, &held.message);
-    // The last known number stays, because `was_applied` depends on it.
+    // The last known number stays.
     let groups = declaration
         .status
         .as_ref()
@@ -500,17 +505,18 @@ pub fn blocked_status(
     status_with(declaration, vec![ready, goes_on], groups, now)
 }
 
-/// The status of an object after the changes of a plan were made, other than `failures`.
+/// The status of an object after the changes of a plan were made, other than `failures`. `owners`
+/// is the result of [`owners`].
 pub fn status(
     kind: MetadataResourceKind,
     declaration: &DesiredMetadata,
-    all: &[DesiredMetadata],
+    owners: &BTreeMap<&str, &DesiredMetadata>,
     brokers: &[BrokerGroupMetadata],
     failures: &MetadataChangeFailures,
     now: &Time,
 ) -> MetadataResourceStatus {
     let (name, noun) = (&declaration.name, kind.noun());
-    let owner = owners(all).remove(name.as_str());
+    let owner = owners.get(name.as_str());
     if let Some(owner) = owner.filter(|owner| owner.object != declaration.object) {
         let message = format!(
             "{}: the {noun} {name} belongs to {} {}, which is older: delete one of the two",
@@ -520,16 +526,17 @@ pub fn status(
         );
         let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
         let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
-        return status_with(declaration, vec![ready, stalled], None, now);
+        // The account has the password of the other object now.
+        return MetadataResourceStatus {
+            credentials: None,
+            binding: None,
+            ..status_with(declaration, vec![ready, stalled], None, now)
+        };
     }
     if let Some(problem) = &declaration.problem {
         let ready = ConditionUpdate::new(READY, false, "SecretNotUsable", problem);
         let stalled = ConditionUpdate::new(STALLED, true, "SecretNotUsable", problem);
-        // The object keeps its right to the password that the brokers have.
-        let groups = declaration
-            .was_applied()
-            .then(|| format!("0/{}", brokers.len()));
-        return status_with(declaration, vec![ready, stalled], groups, now);
+        return status_with(declaration, vec![ready, stalled], None, now);
     }
     let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(secret) = &declaration.secret {
@@ -622,10 +629,8 @@ fn status_with(
     broker_groups: Option<String>,
     now: &Time,
 ) -> MetadataResourceStatus {
-    let before = declaration
-        .status
-        .as_ref()
-        .map_or(&[][..], |status| &status.conditions);
+    let last = declaration.status.as_ref();
+    let before = last.map_or(&[][..], |status| &status.conditions);
     let conditions = says.into_iter();
     MetadataResourceStatus {
         observed_generation: declaration.generation,
@@ -635,6 +640,21 @@ fn status_with(
         name: Some(declaration.name.clone()),
         broker_groups,
         when_deleted: Some(declaration.when_deleted),
+        credentials: declaration.credentials().cloned(),
+        binding: last.and_then(|status| status.binding.clone()),
+    }
+}
+
+impl MetadataResourceStatus {
+    /// Whether the brokers have the object as it asks.
+    pub fn is_ready(&self) -> bool {
+        let mut all = self.conditions.iter();
+        all.any(|condition| condition.type_ == READY && condition.status == "True")
+    }
+
+    /// The condition that says why only the user can help.
+    pub fn stalled(&self) -> Option<&Condition> {
+        self.conditions.iter().find(|c| c.type_ == STALLED)
     }
 }
 

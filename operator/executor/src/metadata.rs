@@ -2,28 +2,42 @@
 
 mod users;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use admin::{AdminClient, AdminError, attribute_changes};
 use async_trait::async_trait;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use operator_core::topics::{
     self, BrokerGroupMetadata, BrokerMetadataEntry, BrokerMetadataTable, DesiredMetadata,
     MetadataChangeFailure, MetadataChangeFailures, MetadataResourceKind, PlannedMetadataChange,
 };
-use protocol::body::DataVersion;
+use protocol::body::{CreateTopicListRequestBody, DataVersion, SubscriptionGroupList, TopicConfig};
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::response_code;
+use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::client::{ClientConfig, RemotingClient};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::error::AdminRequestError;
+
+/// Topics or consumer groups in one request. A broker creates so many well within the time limit.
+const BATCH_SIZE: usize = 1_000;
+/// Up to so many names are asked for one by one, all at once. For more, the whole table is read.
+const MAX_SINGLE_READS: usize = 64;
 
 /// Requests to brokers and name servers; tests replace this trait.
 #[async_trait]
 pub trait MetadataAdmin: Send + Sync + 'static {
     /// The same with another client, for brokers that want a user or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn MetadataAdmin>;
+
+    /// The version of the broker's table, which changes with every row. `None` if it has none.
+    async fn version(
+        &self,
+        broker: &str,
+        kind: MetadataResourceKind,
+    ) -> Result<Option<DataVersion>, AdminRequestError>;
 
     /// What the broker has under these names.
     async fn table(
@@ -36,10 +50,11 @@ pub trait MetadataAdmin: Send + Sync + 'static {
     /// The number of the topic's queues up to the last one that has messages.
     async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError>;
 
+    /// Makes changes of one kind. Of topics and consumer groups, a broker makes all or none.
     async fn change(
         &self,
         broker: &str,
-        change: &PlannedMetadataChange,
+        changes: &[PlannedMetadataChange],
     ) -> Result<(), MetadataChangeFailure>;
 
     /// Deletes it with everything that belongs to it.
@@ -59,6 +74,24 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         kind: MetadataResourceKind,
         name: &str,
     ) -> Result<(), AdminRequestError>;
+}
+
+/// The version of one table in each master.
+#[derive(Debug, PartialEq, Eq)]
+pub struct MetadataTableVersions(Vec<DataVersion>);
+
+/// Asks all masters there are for the version of a table. `None` if one of them tells none.
+pub async fn versions(
+    admin: &dyn MetadataAdmin,
+    kind: MetadataResourceKind,
+    masters: &BTreeMap<&str, Result<&str, String>>,
+) -> Option<MetadataTableVersions> {
+    let mut asked = Vec::new();
+    for master in masters.values().flatten() {
+        asked.push(admin.version(master, kind));
+    }
+    let all: Option<Vec<_>> = try_join_all(asked).await.ok()?.into_iter().collect();
+    all.map(MetadataTableVersions)
 }
 
 /// Reads what a broker group has under `names`. `master` is its address, or why there is none.
@@ -92,36 +125,52 @@ pub async fn read_group(
     }
 }
 
-/// Makes the changes of one broker one after the other. After a failure of the connection, the rest
-/// would fail as well.
+/// Makes the changes of one broker in batches. One that is refused is halved until the cause is
+/// found. After a failure of the connection, the rest would fail as well.
 async fn apply_to_broker(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
     namespace: &str,
     broker: &str,
-    changes: Vec<&PlannedMetadataChange>,
+    changes: Vec<PlannedMetadataChange>,
 ) -> MetadataChangeFailures {
     let mut failures = MetadataChangeFailures::new();
     let mut gone: Option<MetadataChangeFailure> = None;
-    for change in changes {
+    let size = match kind {
+        MetadataResourceKind::User => 1,
+        MetadataResourceKind::Topic | MetadataResourceKind::ConsumerGroup => BATCH_SIZE,
+    };
+    let mut batches: Vec<&[PlannedMetadataChange]> = changes.chunks(size).rev().collect();
+    while let Some(batch) = batches.pop() {
         let result = match &gone {
             Some(failure) => Err(failure.clone()),
-            None => admin.change(broker, change).await,
+            None => admin.change(broker, batch).await,
         };
         match result {
-            Ok(()) => tracing::info!(
-                namespace,
-                broker = change.broker,
-                kind = kind.noun(),
-                name = change.name,
-                new = change.before.is_none(),
-                "changed"
-            ),
-            Err(failure) => {
-                if !failure.refused {
-                    gone = Some(failure.clone());
+            Ok(()) => {
+                for change in batch {
+                    tracing::info!(
+                        namespace,
+                        broker = change.broker,
+                        kind = kind.noun(),
+                        name = change.name,
+                        new = change.before.is_none(),
+                        "changed"
+                    );
                 }
-                failures.insert((change.broker.clone(), change.name.clone()), failure);
+            }
+            Err(failure) if failure.refused && batch.len() > 1 => {
+                let (first, second) = batch.split_at(batch.len() / 2);
+                batches.extend([second, first]);
+            }
+            Err(failure) => {
+                for change in batch {
+                    failures.insert(
+                        (change.broker.clone(), change.name.clone()),
+                        failure.clone(),
+                    );
+                }
+                gone = Some(failure).filter(|failure| !failure.refused);
             }
         }
     }
@@ -138,34 +187,25 @@ pub async fn apply_changes(
 ) -> MetadataChangeFailures {
     let by_broker = masters.iter().filter_map(|(name, master)| {
         let master = master.as_ref().ok()?;
-        let own = changes.iter().filter(|c| c.broker == *name).collect();
+        let own = changes
+            .iter()
+            .filter(|c| c.broker == *name)
+            .cloned()
+            .collect();
         Some(apply_to_broker(admin, kind, namespace, master, own))
     });
     join_all(by_broker).await.into_iter().flatten().collect()
 }
 
-/// The tables of at most this many brokers are remembered.
-const MAX_CACHE_ENTRIES: usize = 10_000;
-
 /// The implementation over RocketMQ's protocol.
 pub struct RemotingMetadataAdmin {
     admin: AdminClient,
-    /// The last response of each broker. A broker can say in a few bytes that its table has not
-    /// changed.
-    known: Arc<Mutex<HashMap<(String, MetadataResourceKind), CachedMetadata>>>,
-}
-
-struct CachedMetadata {
-    version: DataVersion,
-    names: BTreeSet<String>,
-    table: BrokerMetadataTable,
 }
 
 impl Default for RemotingMetadataAdmin {
     fn default() -> Self {
         Self {
             admin: AdminClient::new(RemotingClient::new(ClientConfig::default()), ""),
-            known: Arc::default(),
         }
     }
 }
@@ -192,15 +232,83 @@ fn select<T>(
         .collect()
 }
 
+/// A topic as a list of changes has it: its attributes are `+key` and `-key`.
+fn topic_change(before: Option<&BrokerMetadataEntry>, after: &TopicConfig) -> TopicConfig {
+    let old = before.and_then(BrokerMetadataEntry::as_topic);
+    let old = old.map(|old| old.attributes.clone()).unwrap_or_default();
+    let changes = attribute_changes(&old, &after.attributes).unwrap_or_default();
+    let attributes = changes
+        .split_terminator(',')
+        .map(|change| change.split_once('=').unwrap_or((change, "")))
+        .map(|(key, value)| (key.to_owned(), value.to_owned()));
+    TopicConfig {
+        attributes: attributes.collect(),
+        ..after.clone()
+    }
+}
+
 impl RemotingMetadataAdmin {
-    fn cached(
+    async fn json<T: DeserializeOwned>(
         &self,
-        key: &(String, MetadataResourceKind),
-        names: &BTreeSet<String>,
-    ) -> Option<(DataVersion, BrokerMetadataTable)> {
-        let known = self.known.lock().ok()?;
-        let last = known.get(key).filter(|last| last.names == *names)?;
-        Some((last.version, last.table.clone()))
+        broker: &str,
+        request: RemotingCommand,
+    ) -> admin::Result<T> {
+        let response = self.admin.call(broker, request).await?;
+        json::from_slice(&response.body).map_err(|source| AdminError::Body {
+            address: broker.to_owned(),
+            source,
+        })
+    }
+
+    /// One topic or consumer group, if the broker has it.
+    async fn row(
+        &self,
+        broker: &str,
+        kind: MetadataResourceKind,
+        name: &str,
+    ) -> admin::Result<Option<BrokerMetadataEntry>> {
+        if kind == MetadataResourceKind::Topic {
+            let topic = self.admin.topic_config(broker, name).await?;
+            return Ok(topic.map(BrokerMetadataEntry::Topic));
+        }
+        let request = RemotingCommand::request(request_code::GET_SUBSCRIPTIONGROUP_CONFIG);
+        match self.json(broker, request.with_ext("group", name)).await {
+            Err(error) if error.code() == Some(response_code::SUBSCRIPTION_GROUP_NOT_EXIST) => {
+                Ok(None)
+            }
+            found => Ok(Some(BrokerMetadataEntry::ConsumerGroup(found?))),
+        }
+    }
+
+    async fn write(&self, broker: &str, changes: &[PlannedMetadataChange]) -> admin::Result<()> {
+        let (mut topic_config_list, mut group_config_list) = (Vec::new(), Vec::new());
+        for change in changes {
+            let before = change.before.as_ref();
+            match &change.after {
+                BrokerMetadataEntry::Topic(topic) => {
+                    topic_config_list.push(topic_change(before, topic));
+                }
+                BrokerMetadataEntry::ConsumerGroup(group) => {
+                    let mut group = group.clone();
+                    // Brokers take changes of attributes here, and keep the others.
+                    group.attributes.clear();
+                    group_config_list.push(group);
+                }
+                BrokerMetadataEntry::User(user) => {
+                    let before = before.and_then(BrokerMetadataEntry::as_user);
+                    users::write(&self.admin, broker, before, user).await?;
+                }
+            }
+        }
+        if !topic_config_list.is_empty() {
+            let list = CreateTopicListRequestBody { topic_config_list };
+            self.admin.create_topics(broker, &list).await?;
+        }
+        if !group_config_list.is_empty() {
+            let list = SubscriptionGroupList { group_config_list };
+            self.admin.create_subscription_groups(broker, &list).await?;
+        }
+        Ok(())
     }
 }
 
@@ -209,8 +317,36 @@ impl MetadataAdmin for RemotingMetadataAdmin {
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn MetadataAdmin> {
         Arc::new(Self {
             admin: AdminClient::new(client.clone(), ""),
-            known: Arc::clone(&self.known),
         })
+    }
+
+    async fn version(
+        &self,
+        broker: &str,
+        kind: MetadataResourceKind,
+    ) -> Result<Option<DataVersion>, AdminRequestError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct TablePage {
+            data_version: Option<DataVersion>,
+        }
+        let (code, from, most) = match kind {
+            MetadataResourceKind::Topic => (
+                request_code::GET_ALL_TOPIC_CONFIG,
+                "topicSeq",
+                "maxTopicNum",
+            ),
+            MetadataResourceKind::ConsumerGroup => (
+                request_code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
+                "groupSeq",
+                "maxGroupNum",
+            ),
+            MetadataResourceKind::User => return Ok(None),
+        };
+        let one_row = RemotingCommand::request(code)
+            .with_ext(from, "0")
+            .with_ext(most, "1");
+        Ok(self.json::<TablePage>(broker, one_row).await?.data_version)
     }
 
     async fn table(
@@ -219,48 +355,28 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         kind: MetadataResourceKind,
         names: &BTreeSet<String>,
     ) -> Result<BrokerMetadataTable, AdminRequestError> {
-        let key = (broker.to_owned(), kind);
-        let last = self.cached(&key, names);
-        let version = last.as_ref().map(|(version, _)| *version);
-        let response = match kind {
-            MetadataResourceKind::Topic => self
-                .admin
-                .changed_topic_configs(broker, version)
-                .await?
-                .map(|all| {
-                    let table = select(all.topic_config_table, names, BrokerMetadataEntry::Topic);
-                    (all.data_version, table)
-                }),
-            MetadataResourceKind::ConsumerGroup => self
-                .admin
-                .changed_subscription_groups(broker, version)
-                .await?
-                .map(|all| {
-                    let rows = all.subscription_group_table;
-                    let table = select(rows, names, BrokerMetadataEntry::ConsumerGroup);
-                    (all.data_version, table)
-                }),
-            // Passwords are not cached, and this table has no version.
-            MetadataResourceKind::User => return Ok(users::read(&self.admin, broker, names).await?),
-        };
-        let Some((version, table)) = response else {
-            return Ok(last.map(|(_, table)| table).unwrap_or_default());
-        };
-        if let Ok(mut known) = self.known.lock() {
-            if known.len() >= MAX_CACHE_ENTRIES {
-                known.clear();
+        Ok(match kind {
+            MetadataResourceKind::User => users::read(&self.admin, broker, names).await?,
+            _ if names.len() <= MAX_SINGLE_READS => {
+                let rows = try_join_all(names.iter().map(|name| self.row(broker, kind, name)));
+                let rows = rows.await?;
+                let all = names.iter().zip(rows);
+                all.filter_map(|(name, row)| Some((name.clone(), row?)))
+                    .collect()
             }
-            let (names, table) = (names.clone(), table.clone());
-            known.insert(
-                key,
-                CachedMetadata {
-                    version,
+            MetadataResourceKind::Topic => {
+                let all = self.admin.topic_configs(broker).await?;
+                select(all.topic_config_table, names, BrokerMetadataEntry::Topic)
+            }
+            MetadataResourceKind::ConsumerGroup => {
+                let all = self.admin.subscription_groups(broker).await?;
+                select(
+                    all.subscription_group_table,
                     names,
-                    table,
-                },
-            );
-        }
-        Ok(table)
+                    BrokerMetadataEntry::ConsumerGroup,
+                )
+            }
+        })
     }
 
     async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError> {
@@ -278,37 +394,17 @@ impl MetadataAdmin for RemotingMetadataAdmin {
     async fn change(
         &self,
         broker: &str,
-        change: &PlannedMetadataChange,
+        changes: &[PlannedMetadataChange],
     ) -> Result<(), MetadataChangeFailure> {
-        let before = change.before.as_ref();
-        let done = match &change.after {
-            BrokerMetadataEntry::Topic(topic) => {
-                let old = before
-                    .and_then(BrokerMetadataEntry::as_topic)
-                    .cloned()
-                    .unwrap_or_default();
-                let changes = attribute_changes(&old.attributes, &topic.attributes);
-                self.admin
-                    .change_topic(broker, topic, changes.as_deref())
-                    .await
-            }
-            BrokerMetadataEntry::ConsumerGroup(group) => {
-                let mut group = group.clone();
-                // Brokers take changes of attributes here, and keep the others.
-                group.attributes.clear();
-                self.admin.create_subscription_group(broker, &group).await
-            }
-            BrokerMetadataEntry::User(user) => {
-                let before = before.and_then(BrokerMetadataEntry::as_user);
-                users::write(&self.admin, broker, before, user).await
-            }
-        };
+        let done = self.write(broker, changes).await;
         done.map_err(|error| match error {
             AdminError::Refused { code, remark, .. } => MetadataChangeFailure {
                 refused: match code {
                     response_code::INVALID_PARAMETER | response_code::SYSTEM_ERROR => true,
                     // So brokers answer to users and permissions that cannot be.
-                    response_code::NO_PERMISSION => change.after.as_user().is_some(),
+                    response_code::NO_PERMISSION => {
+                        changes.iter().any(|c| c.after.as_user().is_some())
+                    }
                     _ => false,
                 },
                 why: remark,

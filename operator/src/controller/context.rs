@@ -17,7 +17,7 @@ use crate::controller::election_watch::ElectionWatcher;
 use crate::controller::secrets::AdminClientCache;
 use crate::controller::snapshot::CompressedClusterSnapshot;
 use crate::controller::snapshot_cache::ClusterSnapshotCache;
-use crate::controller::topics::UserSecretCache;
+use crate::controller::topics::{MetadataObjectCache, UserSecretCache};
 use crate::metrics::OperatorMetrics;
 
 /// The operator's name for the API server, as the owner of fields and the sender of events.
@@ -52,8 +52,8 @@ pub struct ReconcileContext {
     pub(crate) applied: ServerSideApplyCache,
     /// The objects of each cluster.
     pub(crate) snapshots: ClusterSnapshotCache<CompressedClusterSnapshot>,
-    /// Clusters without topics, consumer groups and users as objects.
-    pub(crate) without_topics: ClusterSnapshotCache<()>,
+    /// The topics, consumer groups and users of each cluster.
+    pub(crate) metadata: MetadataObjectCache,
     pub(crate) clients: AdminClientCache,
     pub(crate) passwords: UserSecretCache,
     pub(crate) elections: ElectionWatcher,
@@ -90,7 +90,7 @@ impl ReconcileContext {
             fleet_age: FLEET_CACHE_TTL,
             applied: ServerSideApplyCache::default(),
             snapshots: ClusterSnapshotCache::default(),
-            without_topics: ClusterSnapshotCache::default(),
+            metadata: MetadataObjectCache::default(),
             clients: AdminClientCache::default(),
             passwords: UserSecretCache::default(),
             elections: ElectionWatcher::default(),

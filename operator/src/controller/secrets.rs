@@ -3,6 +3,8 @@
 //! A Secret that exists is used as it is, whoever made it. So nothing that happens to the status or
 //! to the operator changes a password. Only certificates that the operator made itself are renewed.
 
+mod authority;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
@@ -23,7 +25,7 @@ use remoting::tls::{self, PemBundle};
 use remoting::{ClientConfig, RemotingClient, TlsContext};
 use serde_json::json;
 
-use super::status::now;
+pub(super) use self::authority::is_current;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict};
 
@@ -69,6 +71,11 @@ impl AdminClientCache {
             .map(|(_, own)| signature::SigningKey::new(&own))
     }
 
+    /// The CAs that the operator trusted last for a cluster, in PEM format.
+    pub(super) fn trust(&self, namespace: &str, name: &str) -> Option<String> {
+        self.get(namespace, name)?.0.tls?.trust
+    }
+
     fn insert(
         &self,
         namespace: &str,
@@ -108,6 +115,8 @@ pub(super) async fn cluster_admin(
         context.clients.insert(namespace, name, None);
         return Ok(Arc::clone(&context.admin));
     };
+    // The identity is still good after one step, and the next reconcile reads it again.
+    secrets.renew_authority(&identity, observed).await?;
     let last = context.clients.get(namespace, name);
     let client = match last.filter(|(before, _)| *before == identity) {
         Some((_, client)) => client,
@@ -141,6 +150,14 @@ fn connect(identity: &OperatorClientCredentials) -> Result<RemotingClient, tls::
         credentials,
         ..operator_executor::client_config()
     }))
+}
+
+fn pem_bundle(mut data: SecretData) -> PemBundle {
+    PemBundle {
+        certificate: data.remove(security::CERTIFICATE).unwrap_or_default(),
+        key: data.remove(security::PRIVATE_KEY).unwrap_or_default(),
+        trust: data.remove(security::CA_CERTIFICATE),
+    }
 }
 
 pub(super) fn unusable(name: &str, problem: &dyn std::fmt::Display) -> Error {
@@ -200,13 +217,8 @@ impl SecretReconciler<'_> {
         secret: &str,
         observed: &ObservedCluster,
     ) -> Result<Option<PemBundle>, Error> {
-        let Some(mut data) = self.certificate(secret).await? else {
+        let Some(pem) = self.certificate(secret).await?.map(pem_bundle) else {
             return Ok(None);
-        };
-        let pem = PemBundle {
-            certificate: data.remove(security::CERTIFICATE).unwrap_or_default(),
-            key: data.remove(security::PRIVATE_KEY).unwrap_or_default(),
-            trust: data.remove(security::CA_CERTIFICATE),
         };
         let is_in_use = observed
             .pods
@@ -288,29 +300,7 @@ impl SecretReconciler<'_> {
                 .map(|()| Some(data))
                 .map_err(|problem| unusable(name, &problem));
         }
-        let seconds = now().0.as_second();
-        let failed = |error: rcgen::Error| unusable(name, &error);
-        let of_authority = names::ca_secret(&self.validated.name);
-        let make = || security::generate_ca(&self.validated.name, seconds).map_err(failed);
-        let Some(authority) = self.ensure(&of_authority, TLS, make).await? else {
-            return Ok(None);
-        };
-        let make =
-            || security::issue_certificate(self.validated, &authority, seconds).map_err(failed);
-        let Some(data) = self.ensure(name, TLS, make).await? else {
-            return Ok(None);
-        };
-        // If somebody has deleted the authority, the certificate that it signed is still good.
-        let expires = data
-            .get(security::CERTIFICATE)
-            .and_then(|text| tls::expires(text));
-        let is_current = expires.is_some_and(|expires| !security::needs_renewal(expires, seconds));
-        if is_current || self.validated.paused {
-            return Ok(Some(data));
-        }
-        let renewed = make()?;
-        self.change(name, &renewed).await?;
-        Ok(Some(renewed))
+        self.own_certificate(name).await
     }
 
     /// The content of a Secret, which is made if it does not exist. `None`: it does not exist, and
@@ -340,39 +330,51 @@ impl SecretReconciler<'_> {
         create(&self.api, metadata, kind, make()?).await.map(Some)
     }
 
-    /// Replaces the content of a Secret that the operator made.
-    async fn change(&self, name: &str, data: &SecretData) -> Result<(), Error> {
+    /// Whether the operator made this Secret.
+    async fn is_ours(&self, name: &str) -> Result<bool, Error> {
         let found = self.api.get_metadata_opt(name).await;
         let found = found.during(|| format!("read Secret {name}"))?;
-        let is_ours = found
-            .is_some_and(|secret| secret.labels().get(LABEL_CLUSTER) == Some(&self.validated.name));
-        if !is_ours {
+        Ok(found
+            .is_some_and(|secret| secret.labels().get(LABEL_CLUSTER) == Some(&self.validated.name)))
+    }
+
+    /// Replaces the content of a Secret that the operator made.
+    async fn change(&self, name: &str, data: &SecretData) -> Result<(), Error> {
+        if !self.is_ours(name).await? {
             return Err(Error::Foreign {
                 kind: "Secret".to_owned(),
                 name: name.to_owned(),
             });
         }
-        patch(&self.api, name, &ObjectMeta::default(), data).await
+        patch(&self.api, name, &ObjectMeta::default(), data, &[])
+            .await
+            .map(drop)
     }
 }
 
-/// Sets these keys and metadata in a Secret.
+/// Sets these keys and metadata in a Secret, and removes other keys. Returns the result.
 pub(super) async fn patch(
     api: &Api<Secret>,
     name: &str,
     metadata: &ObjectMeta,
     data: &SecretData,
-) -> Result<(), Error> {
-    let patch = Patch::Merge(json!({"metadata": metadata, "data": bytes(data)}));
+    removed: &[&String],
+) -> Result<Secret, Error> {
+    let mut values = json!(bytes(data));
+    for key in removed {
+        values[*key] = json!(null);
+    }
+    let patch = Patch::Merge(json!({"metadata": metadata, "data": values}));
     let params = PatchParams {
         field_manager: Some(FIELD_MANAGER.to_owned()),
         ..PatchParams::default()
     };
-    api.patch(name, &params, &patch)
+    let written = api
+        .patch(name, &params, &patch)
         .await
         .during(|| format!("change Secret {name}"))?;
     tracing::info!(namespace = api.namespace(), name, "changed a Secret");
-    Ok(())
+    Ok(written)
 }
 
 /// The content of a Secret, if it exists.

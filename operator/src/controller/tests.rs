@@ -1939,7 +1939,10 @@ async fn an_operator_with_the_permissions_of_an_older_chart_goes_on() {
     reconcile_once(&fake, &context, "demo").await.unwrap();
     fake.user_applies("demo", json!({"mode": "multi-master", "console": {}}));
     let refused = reconcile_once(&fake, &context, "demo").await.unwrap_err();
-    assert!(refused.to_string().contains("cannot get resource"), "{refused}");
+    assert!(
+        refused.to_string().contains("cannot get resource"),
+        "{refused}"
+    );
 }
 
 #[tokio::test]

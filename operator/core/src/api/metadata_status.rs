@@ -1,12 +1,12 @@
-//! The status of topics and consumer groups.
+//! The status of topics, consumer groups and users.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::rocket_cluster::VolumeRetentionPolicy;
 
-/// The status of a topic or consumer group, written by the operator.
+/// The status of a topic, consumer group or user, written by the operator.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct MetadataResourceStatus {
@@ -28,4 +28,35 @@ pub struct MetadataResourceStatus {
     /// is here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when_deleted: Option<VolumeRetentionPolicy>,
+    /// The accounts that all brokers had when the user was last ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<UserCredentialsStatus>,
+    /// The Secret with all that an application needs, as servicebinding.io defines it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub binding: Option<ServiceBindingReference>,
+}
+
+/// The fields of [`MetadataResourceStatus`] that only users have.
+pub(super) const USER_STATUS_FIELDS: [&str; 2] = ["credentials", "binding"];
+
+/// The accounts of a user in the brokers.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct UserCredentialsStatus {
+    /// The uid of the object that gave them their passwords.
+    pub uid: String,
+    /// The account in the Secret.
+    pub username: String,
+    /// Since when it is there. The overlap of a renewal begins at this time.
+    pub since: Time,
+    /// The account from before a renewal, while it is still valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_username: Option<String>,
+}
+
+/// A Secret in the same namespace.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub struct ServiceBindingReference {
+    /// The name of the Secret.
+    pub name: String,
 }

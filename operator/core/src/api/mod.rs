@@ -31,7 +31,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
 };
 use kube::CustomResourceExt;
-pub use metadata_status::MetadataResourceStatus;
+pub use metadata_status::{MetadataResourceStatus, ServiceBindingReference, UserCredentialsStatus};
 pub use network_policy::{NetworkPolicyEgressSpec, NetworkPolicySpec};
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
 pub use quota::QuotaSpec;
@@ -47,7 +47,10 @@ pub use rocket_consumer_group::{RocketConsumerGroup, RocketConsumerGroupSpec};
 pub use rocket_topic::{CleanupPolicy, MessageType, RocketTopic, RocketTopicSpec, TopicPermission};
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
-pub use security::{AuthenticationSpec, SecurityEnforcementMode, SecuritySpec, TlsSpec};
+pub use security::{
+    AuthenticationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, SecurityEnforcementMode, SecuritySpec,
+    TlsSpec,
+};
 use serde_json::json;
 pub use status::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
@@ -79,6 +82,8 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
 }
 
 fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
+    let kind = crd.spec.names.kind.as_str();
+    let shares_status_with_users = ["RocketTopic", "RocketConsumerGroup"].contains(&kind);
     for version in &mut crd.spec.versions {
         if let Some(schema) = version
             .schema
@@ -93,6 +98,10 @@ fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
                 .and_then(|all| all.get_mut("status"));
             if let Some(status) = status {
                 status.default = Some(JSON(initial_status()));
+                if shares_status_with_users && let Some(fields) = &mut status.properties {
+                    fields
+                        .retain(|name, _| !metadata_status::USER_STATUS_FIELDS.contains(&&**name));
+                }
             }
         }
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::metadata_status::MetadataResourceStatus;
 use super::quota::QuotaSpec;
+use super::security::RenewalSpec;
 
 /// A user of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -22,6 +23,7 @@ use super::quota::QuotaSpec;
     status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
+    label("servicebinding.io/provisioned-service", "true"),
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "User", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
@@ -93,6 +95,14 @@ pub struct RocketUserSpec {
         regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
     )]
     pub secret_name: Option<String>,
+    /// A new password, while the old one stays valid for some time. It comes with a new username
+    /// in the Secret: NAME@GENERATION.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_renewal: Option<RenewalSpec>,
+    /// Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
+    /// spec.security.tls without secretName.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub client_certificate: bool,
 }
 
 /// A permission of a user.

@@ -56,6 +56,37 @@ pub struct TlsSpec {
     /// Enforcing.
     #[serde(default)]
     pub require_client_certificates: bool,
+    /// The renewal of the operator's own authority. It also begins by itself, a year before the
+    /// authority expires. No pod restarts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_renewal: Option<RenewalSpec>,
+}
+
+/// The highest `generation` of a [`RenewalSpec`].
+pub const MAX_RENEWAL_GENERATION: i32 = 1_000;
+
+/// The renewal of a credential.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct RenewalSpec {
+    /// A higher number than before begins a renewal.
+    #[serde(default = "first")]
+    #[schemars(range(min = 1, max = MAX_RENEWAL_GENERATION))]
+    pub generation: i32,
+    /// The time that clients get to take over what is new. 0 revokes the old credential. Default:
+    /// 7 days for a password; 30 days for each of the two waits of an authority.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 7_776_000))]
+    pub overlap_seconds: Option<i32>,
+}
+
+impl Default for RenewalSpec {
+    fn default() -> Self {
+        Self {
+            generation: first(),
+            overlap_seconds: None,
+        }
+    }
 }
 
 /// Whether something is only possible, or required.

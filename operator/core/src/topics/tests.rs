@@ -55,7 +55,7 @@ fn says(
     let status = status(
         MetadataResourceKind::Topic,
         declaration,
-        all,
+        &owners(all),
         brokers,
         failures,
         &now(),
@@ -350,7 +350,7 @@ fn a_status_keeps_its_times_and_has_the_generation() {
         status(
             MetadataResourceKind::Topic,
             declaration,
-            all,
+            &owners(all),
             &brokers,
             &MetadataChangeFailures::new(),
             &now,
@@ -445,21 +445,21 @@ fn rules_of_the_definitions() {
 }
 
 #[test]
-fn an_object_stays_applied_while_its_cluster_is_unavailable() {
+fn credentials_stay_while_the_cluster_is_unavailable_and_count_for_one_uid() {
     let mut object = topic("orders", 0, json!({}));
+    object.uid = Some("first".to_owned());
+    object.status = Some(MetadataResourceStatus {
+        credentials: Some(object.applied_credentials(None, &now())),
+        ..MetadataResourceStatus::default()
+    });
     let reason = MetadataReconcileBlocker {
         reason: "ClusterNotReady",
         message: String::new(),
     };
-    assert_eq!(blocked_status(&object, &reason, &now()).broker_groups, None);
-    object.status = Some(status_with(
-        &object,
-        Vec::new(),
-        Some("1/1".to_owned()),
-        &now(),
-    ));
     object.status = Some(blocked_status(&object, &reason, &now()));
-    assert!(object.was_applied());
+    assert!(object.credentials().is_some());
+    object.uid = Some("second".to_owned());
+    assert_eq!(object.credentials(), None);
 }
 
 #[test]

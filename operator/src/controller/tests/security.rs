@@ -1,8 +1,10 @@
 //! Clusters with users and TLS.
 
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use operator_core::security::{
-    CA_CERTIFICATE, CERTIFICATE, PASSWORD, PRIVATE_KEY, SecretData, USERNAME,
+    CA_CERTIFICATE, CERTIFICATE, PASSWORD, PRIVATE_KEY, SecretData, USERNAME, generate_ca,
+    issue_certificate,
 };
 
 use super::*;
@@ -234,6 +236,99 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
     }
     let state = fake.state();
     assert_eq!((state.worst, state.violations.len()), (1, 0));
+}
+
+/// Whether a server with the Secret `own` accepts a peer with the Secret `peer`.
+fn accepts(own: &SecretData, peer: &SecretData) -> bool {
+    let pem = remoting::tls::PemBundle {
+        certificate: peer[CERTIFICATE].clone(),
+        key: peer[PRIVATE_KEY].clone(),
+        trust: Some(own[CA_CERTIFICATE].clone()),
+    };
+    remoting::tls::verify_mutual(&pem, status::now().0.as_second()).is_ok()
+}
+
+const OWN_TLS: &str = "demo-rocketmq-tls";
+
+#[tokio::test]
+async fn the_ca_is_renewed_without_a_restart_however_that_begins_and_wherever_it_is_interrupted() {
+    let spec = |generation: i32| {
+        let tls = json!({"caRenewal": {"generation": generation, "overlapSeconds": 0}});
+        json!({"mode": "single-master", "security": {"tls": tls}})
+    };
+    for (cause, crash) in [
+        ("request", CrashPoint::Before),
+        ("request", CrashPoint::After),
+        ("age", CrashPoint::Before),
+        ("loss", CrashPoint::After),
+    ] {
+        let (fake, context) = running(spec(1)).await;
+        match cause {
+            "request" => fake.user_applies("demo", spec(2)),
+            "loss" => fake.remove("secrets", "demo-rocketmq-ca"),
+            _ => {
+                let (now, cluster) = (
+                    status::now().0.as_second(),
+                    fake.get("rocketclusters", "demo"),
+                );
+                let cluster = serde_json::from_value(cluster.unwrap()).unwrap();
+                let cluster = validate(&cluster, &OperatorDefaults::default()).unwrap();
+                let old = generate_ca("demo", now - 3_300 * 86_400).unwrap();
+                let issued = issue_certificate(&cluster, &old, now).unwrap();
+                for (name, data) in [("demo-rocketmq-ca", old), (OWN_TLS, issued)] {
+                    let data = data
+                        .into_iter()
+                        .map(|(key, text)| (key, ByteString(text.into())));
+                    let data = json!(BTreeMap::from_iter(data));
+                    fake.edit("secrets", name, |o| o["data"] = data);
+                }
+            }
+        }
+        let mut versions = vec![secret(&fake, OWN_TLS)];
+        for round in 0..12 {
+            // Each write of a Secret fails at some time.
+            fake.crash_after(1 + round % 3, crash);
+            reconcile_once(&fake, &context, "demo").await.ok();
+            versions.push(secret(&fake, OWN_TLS));
+        }
+        versions.dedup();
+        // Servers get a changed Secret at different times.
+        for pair in versions.windows(2) {
+            assert!(
+                accepts(&pair[0], &pair[1]) && accepts(&pair[1], &pair[0]),
+                "{cause}"
+            );
+        }
+        let (first, last) = (&versions[0], &versions[versions.len() - 1]);
+        assert!(!accepts(last, first), "{cause}: {}", versions.len());
+        let writes = fake.state().writes.clone();
+        assert!(!writes.iter().any(|w| w.contains("pods/")), "{writes:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_renewal_of_the_ca_waits_for_its_overlap_and_for_every_server() {
+    let spec = |renewal: Value| secure(&json!({"caRenewal": renewal}));
+    let (fake, context) = running(spec(Value::Null)).await;
+    let before = secret(&fake, OWN_TLS);
+    fake.user_applies("demo", spec(json!({"generation": 2})));
+    converge(&fake, &context, "demo").await;
+    let trusting = secret(&fake, OWN_TLS);
+    assert_eq!(trusting[CERTIFICATE], before[CERTIFICATE]);
+    assert_eq!(trusting[CA_CERTIFICATE].matches("BEGIN").count(), 2);
+    let writes = fake.state().writes.clone();
+    assert!(
+        !writes.iter().any(|w| w.contains("statefulsets/")),
+        "{writes:?}"
+    );
+
+    fake.user_applies("demo", spec(json!({"generation": 2, "overlapSeconds": 0})));
+    fake.state().silent.insert("demo-namesrv-1".to_owned());
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    assert!(secret(&fake, OWN_TLS) == trusting);
+    fake.state().silent.clear();
+    converge(&fake, &context, "demo").await;
+    assert!(!accepts(&secret(&fake, OWN_TLS), &before));
 }
 
 #[tokio::test]

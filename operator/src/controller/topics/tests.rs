@@ -1,19 +1,24 @@
 //! Reconciles of topics and consumer groups against the simulated Kubernetes in `fixtures` and
 //! brokers in memory.
 
+mod credentials;
+mod speed;
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Mutex;
 
 use async_trait::async_trait;
 use operator_core::topics::{
-    BrokerMetadataEntry, BrokerMetadataTable, MetadataChangeFailure, PlannedMetadataChange,
+    BrokerMetadataEntry, BrokerMetadataTable, MetadataChangeFailure, MetadataResourceKind,
+    PlannedMetadataChange,
 };
 use operator_executor::AdminRequestError;
-use protocol::body::TopicConfig;
+use protocol::body::{DataVersion, TopicConfig};
 use remoting::RemotingClient;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::*;
-use crate::controller::secrets;
+use crate::controller::{STALLED_REQUEUE_INTERVAL, secrets};
 use crate::fixtures::{CrashPoint, FakeKube};
 
 /// Brokers by address, each with its topics. Consumer groups take the same way, so one table is
@@ -25,6 +30,10 @@ struct FakeMetadataAdmin {
     away: Arc<Mutex<BTreeSet<String>>>,
     /// Calls that changed something.
     writes: Arc<Mutex<Vec<String>>>,
+    /// All calls that read or change tables, with the number of their rows.
+    calls: Arc<Mutex<Vec<String>>>,
+    /// Names that the brokers refuse.
+    refused: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl FakeMetadataAdmin {
@@ -42,6 +51,10 @@ impl FakeMetadataAdmin {
 
     fn record_write(&self, what: String) {
         self.writes.lock().unwrap().push(what);
+    }
+
+    fn record_call(&self, what: String) {
+        self.calls.lock().unwrap().push(what);
     }
 
     /// Name and write queues of each topic of a broker.
@@ -73,12 +86,31 @@ impl MetadataAdmin for FakeMetadataAdmin {
         Arc::new(self.clone())
     }
 
+    async fn version(
+        &self,
+        broker: &str,
+        kind: MetadataResourceKind,
+    ) -> Result<Option<DataVersion>, AdminRequestError> {
+        self.record_call(format!("{broker}: version"));
+        let version = self.answer(broker, |table| {
+            let mut hasher = DefaultHasher::new();
+            format!("{table:?}").hash(&mut hasher);
+            DataVersion {
+                counter: hasher.finish().cast_signed(),
+                ..DataVersion::default()
+            }
+        });
+        let version = version.map_err(AdminRequestError::Refused)?;
+        Ok((kind != MetadataResourceKind::User).then_some(version))
+    }
+
     async fn table(
         &self,
         broker: &str,
         _: MetadataResourceKind,
         names: &BTreeSet<String>,
     ) -> Result<BrokerMetadataTable, AdminRequestError> {
+        self.record_call(format!("{broker}: read {}", names.len()));
         let all = self.answer(broker, |table| {
             table
                 .iter()
@@ -96,11 +128,21 @@ impl MetadataAdmin for FakeMetadataAdmin {
     async fn change(
         &self,
         broker: &str,
-        change: &PlannedMetadataChange,
+        changes: &[PlannedMetadataChange],
     ) -> Result<(), MetadataChangeFailure> {
-        self.record_write(format!("{} {}", change.broker, change.name));
+        self.record_call(format!("{broker}: change {}", changes.len()));
+        let refused = self.refused.lock().unwrap();
+        if changes.iter().any(|change| refused.contains(&change.name)) {
+            return Err(MetadataChangeFailure {
+                refused: true,
+                why: "no".to_owned(),
+            });
+        }
         let done = self.answer(broker, |table| {
-            table.insert(change.name.clone(), change.after.clone());
+            for change in changes {
+                self.record_write(format!("{} {}", change.broker, change.name));
+                table.insert(change.name.clone(), change.after.clone());
+            }
         });
         let failed = |why| MetadataChangeFailure {
             refused: false,
@@ -368,8 +410,12 @@ async fn a_paused_cluster_changes_no_topic() {
 
 /// Lets the other controller look at the cluster, which now has users.
 async fn with_users(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>) {
+    with_security(fake, shared, json!({"authentication": {}})).await;
+}
+
+async fn with_security(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>, security: Value) {
     fake.edit("rocketclusters", "demo", |o| {
-        o["spec"]["security"] = json!({"authentication": {}});
+        o["spec"]["security"] = security
     });
     let object = fake.get("rocketclusters", "demo").unwrap();
     let status = object["status"].clone();

@@ -1,21 +1,32 @@
-//! The Secrets of users. Their passwords become settings of the users in the brokers.
+//! The Secrets of users. Their passwords become settings of accounts in the brokers
+//! ([`operator_core::topics::accounts`]).
+//!
+//! A Secret that the operator made also gets addresses and certificates, and a new password on
+//! request. Any other Secret is only read.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::{Api, ResourceExt};
-use operator_core::api::{GROUP, RocketCluster, VERSION};
+use operator_core::api::{
+    GROUP, MetadataResourceStatus, RocketCluster, RocketUser, ServiceBindingReference, VERSION,
+};
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
 use operator_core::names;
-use operator_core::security::{self, PASSWORD, SecretData, USERNAME};
-use operator_core::topics::{DesiredMetadata, MetadataResourceKind, initial_user};
+use operator_core::security::{
+    self, BINDING_TYPE, CA_CERTIFICATE, CERTIFICATE, PASSWORD, PRIVATE_KEY, SecretData, USERNAME,
+    authority,
+};
+use operator_core::topics::{self, DesiredMetadata, MetadataResourceKind, accounts, initial_user};
 use tokio::time::Instant;
 
-use super::{ListedMetadataResources, MetadataReconcileContext, masters};
+use super::{MetadataReconcileContext, api, masters};
+use crate::controller::context::ReconcileContext;
 use crate::controller::secrets;
+use crate::controller::status::now;
 use crate::error::{Error, KubeResultExt};
 
 /// A Secret is read again after this time, because there is no watch on Secrets.
@@ -25,171 +36,441 @@ const MAX_CACHE_ENTRIES: usize = 100_000;
 /// The kind that owns the Secret of a user.
 const OWNER_KIND: &str = "RocketUser";
 
-/// The Secrets of users as they were read last, by the uid of the object that uses them and their
-/// name. An object that is created again has another uid.
+/// The uid of the object that uses a Secret, and the Secret's name. An object that is created again
+/// has another uid.
+type UserSecretKey = (String, String);
+
+/// The Secret of a user. It has no `Debug`, so that it gets into no log.
+#[derive(Clone)]
+struct UserSecret {
+    key: UserSecretKey,
+    data: SecretData,
+    resource_version: Option<String>,
+    /// Whether the operator made it for this cluster.
+    is_managed: bool,
+}
+
+impl UserSecret {
+    fn new(key: UserSecretKey, secret: &Secret, cluster: &RocketCluster) -> Self {
+        Self {
+            key,
+            data: secrets::contents(secret),
+            resource_version: secret.resource_version(),
+            is_managed: secret.labels().get(LABEL_CLUSTER) == Some(&cluster.name_any()),
+        }
+    }
+
+    fn lacks_renewal(&self, user: &DesiredMetadata) -> bool {
+        user.options.renewal.generation > accounts::split(&self.data[USERNAME]).1
+    }
+
+    /// Replaces its content, unless it has changed since it was read.
+    async fn replace(
+        &mut self,
+        context: &ReconcileContext,
+        cluster: &RocketCluster,
+        metadata: ObjectMeta,
+        data: SecretData,
+    ) -> Result<(), Error> {
+        context.passwords.lock().remove(&self.key);
+        let metadata = ObjectMeta {
+            resource_version: self.resource_version.clone(),
+            ..metadata
+        };
+        let old = self.data.keys();
+        let removed: Vec<&String> = old.filter(|key| !data.contains_key(*key)).collect();
+        let api = api(context, cluster.namespace().as_deref());
+        let written = secrets::patch(&api, &self.key.1, &metadata, &data, &removed).await?;
+        *self = Self::new(self.key.clone(), &written, cluster);
+        Ok(())
+    }
+}
+
+/// The usable Secrets of users as they were read last.
 #[derive(Default)]
-pub(crate) struct UserSecretCache(Mutex<HashMap<(String, String), (Instant, SecretData)>>);
+pub(crate) struct UserSecretCache(Mutex<HashMap<UserSecretKey, (Instant, UserSecret)>>);
 
 impl UserSecretCache {
-    fn get(&self, key: &(String, String)) -> Option<SecretData> {
-        let known = self.0.lock().ok()?;
-        let (at, data) = known.get(key)?;
-        (at.elapsed() < CACHE_TTL).then(|| data.clone())
+    fn lock(&self) -> MutexGuard<'_, HashMap<UserSecretKey, (Instant, UserSecret)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn insert(&self, key: (String, String), data: &SecretData) {
-        if let Ok(mut known) = self.0.lock() {
-            if known.len() >= MAX_CACHE_ENTRIES {
-                known.clear();
+    fn get(&self, key: &UserSecretKey) -> Option<UserSecret> {
+        let known = self.lock();
+        let (at, secret) = known.get(key)?;
+        (at.elapsed() < CACHE_TTL).then(|| secret.clone())
+    }
+
+    fn insert(&self, secret: &UserSecret) {
+        let mut known = self.lock();
+        if known.len() >= MAX_CACHE_ENTRIES {
+            known.clear();
+        }
+        known.insert(secret.key.clone(), (Instant::now(), secret.clone()));
+    }
+}
+
+/// A user whose Secret can be used.
+struct PreparedUser {
+    secret: UserSecret,
+    /// A new name and password. They get into the Secret when all brokers have them.
+    renewal: Option<SecretData>,
+    /// The account that is in its overlap.
+    previous: Option<String>,
+}
+
+/// The accounts of a cluster's users.
+#[derive(Default)]
+pub(super) struct UserAccounts {
+    /// The cluster's first user, and the accounts that are in their overlap.
+    pub(super) without_object: Vec<DesiredMetadata>,
+    /// The names of all accounts from before a renewal.
+    pub(super) superseded: BTreeSet<String>,
+    /// By the name of the object.
+    prepared: HashMap<String, PreparedUser>,
+}
+
+impl UserAccounts {
+    /// Gives `users` the names and passwords of their accounts. Makes the Secrets that are missing.
+    pub(super) async fn prepare(
+        shared: &MetadataReconcileContext,
+        cluster: &RocketCluster,
+        users: &mut [DesiredMetadata],
+    ) -> Result<Self, Error> {
+        let mut source = UserSecretReconciler {
+            shared,
+            cluster,
+            api: api(&shared.context, cluster.namespace().as_deref()),
+            ca: None,
+        };
+        let mut found = Self::default();
+        found.without_object.extend(source.initial_user().await?);
+        if !users.is_empty() {
+            source.ca = source.read_ca().await?;
+        }
+        let all = [&*users, &found.without_object[..]].concat();
+        let owners = topics::owners(&all);
+        let mut current = HashMap::new();
+        for user in users.iter_mut() {
+            // An object that does not count gets no Secret.
+            if owners[&*user.name].object == user.object {
+                current.insert(user.name.clone(), found.add(&source, user).await?);
             }
-            known.insert(key, (Instant::now(), data.clone()));
+        }
+        for user in users {
+            if let Some(account) = current.get(&user.name) {
+                user.name.clone_from(account);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the name of the user's current account.
+    async fn add(
+        &mut self,
+        source: &UserSecretReconciler<'_>,
+        user: &mut DesiredMetadata,
+    ) -> Result<String, Error> {
+        let loaded = source.load(user).await;
+        let Some(mut secret) = note_problem(user, loaded)? else {
+            // Its accounts stay as they are.
+            let known = user.credentials().map(|known| &known.username);
+            let account = known.unwrap_or(&user.name).clone();
+            let previous = user.previous_account(&account, &now());
+            self.without_object
+                .extend(previous.map(|name| user.for_account(&name)));
+            return Ok(account);
+        };
+        let updated = source.update(user, &mut secret).await;
+        let renewal = note_problem(user, updated)?.flatten();
+        let data = renewal.as_ref().unwrap_or(&secret.data);
+        let account = data[USERNAME].clone();
+        user.set_password(&data[PASSWORD]);
+        let previous = match renewal {
+            Some(_) => Some(secret.data[USERNAME].clone()),
+            None => user.previous_account(&account, &now()),
+        };
+        self.without_object
+            .extend(previous.as_ref().map(|name| user.for_account(name)));
+        self.superseded.extend(accounts::predecessors(&account));
+        let prepared = PreparedUser {
+            secret,
+            renewal,
+            previous,
+        };
+        self.prepared.insert(user.object.clone(), prepared);
+        Ok(account)
+    }
+
+    /// Completes the Secret and the status of a user whose account is on all brokers.
+    pub(super) async fn publish(
+        &mut self,
+        context: &ReconcileContext,
+        cluster: &RocketCluster,
+        user: &DesiredMetadata,
+        status: &mut MetadataResourceStatus,
+    ) -> Result<(), Error> {
+        let Some(mut prepared) = self.prepared.remove(&user.object) else {
+            return Ok(());
+        };
+        let secret = &mut prepared.secret;
+        if let Some(renewal) = prepared.renewal {
+            let data = secret.data.clone().into_iter().chain(renewal).collect();
+            let metadata = ObjectMeta::default();
+            secret.replace(context, cluster, metadata, data).await?;
+        }
+        status.credentials = Some(user.applied_credentials(prepared.previous.as_deref(), &now()));
+        let name = secret.key.1.clone();
+        let is_bindable = secret.data.contains_key(BINDING_TYPE);
+        status.binding = is_bindable.then_some(ServiceBindingReference { name });
+        Ok(())
+    }
+}
+
+/// Makes an error that only a person can end the problem of this user, so that the others go on.
+fn note_problem<T>(
+    user: &mut DesiredMetadata,
+    result: Result<T, Error>,
+) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_permanent() => {
+            user.problem = Some(error.to_string());
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}
+
+struct UserSecretReconciler<'a> {
+    shared: &'a MetadataReconcileContext,
+    cluster: &'a RocketCluster,
+    api: Api<Secret>,
+    /// The operator's own CA, if the cluster uses it.
+    ca: Option<SecretData>,
+}
+
+impl UserSecretReconciler<'_> {
+    async fn get(&self, name: &str) -> Result<Option<Secret>, Error> {
+        let found = self.api.get_opt(name).await;
+        found.during(|| format!("read Secret {name}"))
+    }
+
+    async fn read_ca(&self) -> Result<Option<SecretData>, Error> {
+        let security = self.cluster.spec.security.as_ref();
+        match security.and_then(|security| security.tls.as_ref()) {
+            Some(tls) if tls.secret_name.is_none() => {
+                secrets::read(&self.api, &names::ca_secret(&self.cluster.name_any())).await
+            }
+            _ => Ok(None),
         }
     }
-}
 
-/// Adds the passwords to the users of a cluster, and the cluster's first user. Makes the Secrets
-/// that are missing.
-pub(super) async fn add_passwords(
-    shared: &MetadataReconcileContext,
-    cluster: &RocketCluster,
-    users: &mut ListedMetadataResources,
-) -> Result<(), Error> {
-    let context = &shared.context;
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    let api: Api<Secret> = Api::namespaced(context.client.clone(), &namespace);
-    for user in &mut users.declared {
-        let Some(secret) = user.secret.clone() else {
-            continue;
+    /// The other controller makes its Secret, and reports what is wrong with it.
+    async fn initial_user(&self) -> Result<Option<DesiredMetadata>, Error> {
+        let cache = &self.shared.context.passwords;
+        let name = names::admin_secret(&self.cluster.name_any());
+        let key = (self.cluster.uid().unwrap_or_default(), name.clone());
+        let secret = match cache.get(&key) {
+            Some(cached) => Some(cached),
+            None => (self.get(&name).await?)
+                .map(|found| UserSecret::new(key, &found, self.cluster))
+                .filter(|found| security::check_user(&found.data).is_ok())
+                .inspect(|found| cache.insert(found)),
         };
-        let key = (user.uid.clone().unwrap_or_default(), secret.clone());
-        let read = match context.passwords.get(&key) {
-            Some(cached) => Ok(cached),
-            None => ensure_user_secret(shared, &api, cluster, user, &secret, &users.live_uids)
-                .await
-                .and_then(|data| check(&secret, user, &data).map(|()| data))
-                .inspect(|data| context.passwords.insert(key, data)),
-        };
-        match read {
-            Ok(data) => user.set_password(&data[PASSWORD]),
-            Err(error) if error.is_permanent() => user.problem = Some(error.to_string()),
-            Err(error) => return Err(error),
+        Ok(secret.map(|found| initial_user(&name, &found.data[USERNAME], &found.data[PASSWORD])))
+    }
+
+    /// The Secret of a user, which is made if it does not exist.
+    async fn load(&self, user: &DesiredMetadata) -> Result<UserSecret, Error> {
+        let context = &*self.shared.context;
+        let name = user.secret.clone().unwrap_or_default();
+        let key = (user.uid.clone().unwrap_or_default(), name.clone());
+        // A renewal must not replace a password that is in the Secret by now.
+        let cached = context.passwords.get(&key);
+        if let Some(cached) = cached.filter(|cached| !cached.lacks_renewal(user)) {
+            return Ok(cached);
         }
-    }
-    let secret = names::admin_secret(&name);
-    let key = (cluster.uid().unwrap_or_default(), secret.clone());
-    let first = match context.passwords.get(&key) {
-        Some(cached) => Some(cached),
-        // The other controller makes this one, and reports what is wrong with it.
-        None => secrets::read(&api, &secret)
-            .await?
-            .filter(|data| secrets::check_user(&secret, data).is_ok())
-            .inspect(|data| context.passwords.insert(key, data)),
-    };
-    if let Some(data) = first {
-        let first = initial_user(&secret, &data[USERNAME], &data[PASSWORD]);
-        users.of_cluster.push(first);
-    }
-    Ok(())
-}
-
-async fn ensure_user_secret(
-    shared: &MetadataReconcileContext,
-    api: &Api<Secret>,
-    cluster: &RocketCluster,
-    user: &DesiredMetadata,
-    secret: &str,
-    live_uids: &BTreeSet<String>,
-) -> Result<SecretData, Error> {
-    let found = api
-        .get_opt(secret)
-        .await
-        .during(|| format!("read Secret {secret}"))?;
-    if let Some(found) = found
-        .as_ref()
-        .filter(|found| !is_leftover(found, live_uids))
-    {
-        return Ok(secrets::contents(found));
-    }
-    let cluster_name = cluster.name_any();
-    let labels = [
-        (LABEL_CLUSTER, &*cluster_name),
-        (LABEL_MANAGED_BY, MANAGED_BY),
-    ];
-    let owner = user.uid.clone().map(|uid| OwnerReference {
-        api_version: format!("{GROUP}/{VERSION}"),
-        kind: OWNER_KIND.to_owned(),
-        name: user.object.clone(),
-        uid,
-        controller: Some(true),
-        block_owner_deletion: None,
-    });
-    let metadata = ObjectMeta {
-        name: Some(secret.to_owned()),
-        namespace: api.namespace().map(str::to_owned),
-        labels: Some(labels.map(|(k, v)| (k.to_owned(), v.to_owned())).into()),
-        owner_references: owner.map(|owner| vec![owner]),
-        ..ObjectMeta::default()
-    };
-    let mut data = security::user(&user.name, secrets::random()?);
-    // If somebody has deleted the Secret, applications still use the password that the brokers
-    // have. A new object never inherits it: deleting its predecessor has revoked it.
-    if user.was_applied() {
-        let current = password(shared, cluster, &user.name).await.map_err(|why| {
-            let problem = format!("it is gone, and no broker tells its password: {why}");
-            secrets::unusable(secret, &problem)
-        })?;
-        data.extend(current.map(|password| (PASSWORD.to_owned(), password)));
-    }
-    let Some(leftover) = found else {
-        return secrets::create(api, metadata, secrets::BASIC, data).await;
-    };
-    let metadata = ObjectMeta {
-        resource_version: leftover.resource_version(),
-        ..metadata
-    };
-    secrets::patch(api, secret, &metadata, &data).await?;
-    Ok(data)
-}
-
-/// Whether a Secret belongs to a deleted RocketUser and only awaits garbage collection.
-fn is_leftover(secret: &Secret, live_uids: &BTreeSet<String>) -> bool {
-    matches!(secret.owner_references(), [owner] if owner.kind == OWNER_KIND && !live_uids.contains(&owner.uid))
-}
-
-/// The password that the brokers have for a user. An error if none has one and not all were asked.
-async fn password(
-    shared: &MetadataReconcileContext,
-    cluster: &RocketCluster,
-    user: &str,
-) -> Result<Option<String>, String> {
-    let status = cluster.status.clone().unwrap_or_default();
-    let names = BTreeSet::from([user.to_owned()]);
-    let mut failed = None;
-    for master in masters(&status).into_values() {
-        let table = match master {
-            Ok(address) => shared
-                .brokers
-                .table(address, MetadataResourceKind::User, &names)
-                .await
-                .map_err(|error| error.to_string()),
-            Err(why) => Err(why),
-        };
-        match table {
-            Ok(rows) => {
-                let row = rows
-                    .get(user)
-                    .and_then(|row| row.as_user()?.info.password.as_deref());
-                if let Some(password) = row {
-                    return Ok(Some(password.to_owned()));
+        let secret = match self.get(&name).await? {
+            Some(found) => {
+                let mut secret = UserSecret::new(key, &found, self.cluster);
+                if self.is_leftover(&found, user).await? {
+                    let (metadata, data) = self.build(user, &name).await?;
+                    secret
+                        .replace(context, self.cluster, metadata, data)
+                        .await?;
                 }
+                secret
             }
-            Err(why) => failed = Some(why),
-        }
+            None => {
+                let (metadata, data) = self.build(user, &name).await?;
+                secrets::create(&self.api, metadata, secrets::BASIC, data).await?;
+                let made = self.get(&name).await?.unwrap_or_default();
+                UserSecret::new(key, &made, self.cluster)
+            }
+        };
+        let username = secret.data.get(USERNAME);
+        let generation = username.map_or(1, |account| accounts::split(account).1);
+        security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
+            .map_err(|problem| secrets::unusable(&name, &problem))?;
+        context.passwords.insert(&secret);
+        Ok(secret)
     }
-    failed.map_or(Ok(None), Err)
+
+    /// Whether a Secret belongs to a deleted RocketUser and only awaits garbage collection.
+    async fn is_leftover(&self, secret: &Secret, user: &DesiredMetadata) -> Result<bool, Error> {
+        let [owner] = secret.owner_references() else {
+            return Ok(false);
+        };
+        let uid = Some(&owner.uid);
+        if owner.kind != OWNER_KIND || uid == user.uid.as_ref() {
+            return Ok(false);
+        }
+        let users = api::<RocketUser>(&self.shared.context, self.api.namespace());
+        let found = users.get_metadata_opt(&owner.name).await;
+        let found = found.during(|| format!("read RocketUser {}", owner.name))?;
+        Ok(found.is_none_or(|found| {
+            found.metadata.uid.as_ref() != uid || found.metadata.deletion_timestamp.is_some()
+        }))
+    }
+
+    /// A new Secret for a user.
+    async fn build(
+        &self,
+        user: &DesiredMetadata,
+        name: &str,
+    ) -> Result<(ObjectMeta, SecretData), Error> {
+        let cluster = self.cluster.name_any();
+        let labels = [(LABEL_CLUSTER, &*cluster), (LABEL_MANAGED_BY, MANAGED_BY)];
+        let owner = user.uid.clone().map(|uid| OwnerReference {
+            api_version: format!("{GROUP}/{VERSION}"),
+            kind: OWNER_KIND.to_owned(),
+            name: user.object.clone(),
+            uid,
+            controller: Some(true),
+            block_owner_deletion: None,
+        });
+        let metadata = ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: self.cluster.namespace(),
+            labels: Some(labels.map(|(k, v)| (k.to_owned(), v.to_owned())).into()),
+            owner_references: owner.map(|owner| vec![owner]),
+            ..ObjectMeta::default()
+        };
+        let mut data = new_password(user)?;
+        // If somebody has deleted the Secret, applications still use the password that the brokers
+        // have. No object gets one that it has not given to all of them.
+        if let Some(known) = user.credentials() {
+            let current = self.password(&known.username).await.map_err(|why| {
+                let problem = format!("it is gone, and no broker tells its password: {why}");
+                secrets::unusable(name, &problem)
+            })?;
+            data.insert(USERNAME.to_owned(), known.username.clone());
+            data.extend(current.map(|password| (PASSWORD.to_owned(), password)));
+        }
+        // `update` reports why a certificate is missing.
+        self.add_connection(user, &mut data).ok();
+        Ok((metadata, data))
+    }
+
+    /// Brings a Secret up to date. Returns the name and password of a renewal that has to reach the
+    /// brokers before the Secret.
+    async fn update(
+        &self,
+        user: &DesiredMetadata,
+        secret: &mut UserSecret,
+    ) -> Result<Option<SecretData>, Error> {
+        let name = secret.key.1.clone();
+        let renews = secret.lacks_renewal(user);
+        if !secret.is_managed {
+            let field = match (renews, user.options.client_certificate) {
+                (true, _) => "passwordRenewal.generation",
+                (_, true) => "clientCertificate",
+                _ => return Ok(None),
+            };
+            let problem = format!(
+                "the operator changes only Secrets that it has made: remove spec.{field}, or name a new Secret in spec.secretName"
+            );
+            return Err(secrets::unusable(&name, &problem));
+        }
+        let mut data = secret.data.clone();
+        let mut renewal = renews.then(|| new_password(user)).transpose()?;
+        // A revocation does not wait for brokers that are away.
+        if !user.options.has_overlap() {
+            data.extend(renewal.take().into_iter().flatten());
+        }
+        let certified = self.add_connection(user, &mut data);
+        if data != secret.data {
+            let (context, metadata) = (&*self.shared.context, ObjectMeta::default());
+            secret
+                .replace(context, self.cluster, metadata, data)
+                .await?;
+        }
+        certified.map_err(|problem| secrets::unusable(&name, &problem))?;
+        Ok(renewal)
+    }
+
+    /// Sets the addresses, the CAs and the client certificate. An error says why the last one
+    /// cannot be issued; the others are set anyway.
+    fn add_connection(&self, user: &DesiredMetadata, data: &mut SecretData) -> Result<(), String> {
+        let (cluster, seconds) = (self.cluster.name_any(), now().0.as_second());
+        data.extend(security::binding(self.cluster.status.as_ref()));
+        let issued = match &self.ca {
+            _ if !user.options.client_certificate => {
+                data.remove(CERTIFICATE);
+                data.remove(PRIVATE_KEY);
+                Ok(())
+            }
+            Some(ca) if secrets::is_current(ca, data, seconds) => Ok(()),
+            Some(ca) => security::issue_client_certificate(&cluster, &user.name, ca, seconds)
+                .map(|issued| data.extend(issued))
+                .map_err(|error| format!("the CA cannot sign a client certificate: {error}")),
+            None => Err(format!(
+                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretName"
+            )),
+        };
+        // While the servers move to another TLS Secret, clients trust what the operator trusts.
+        let namespace = self.cluster.namespace().unwrap_or_default();
+        let in_use = self.shared.context.clients.trust(&namespace, &cluster);
+        let own = self.ca.as_ref().map(authority::trust_bundle);
+        match security::merge_bundles(own.into_iter().chain(in_use)) {
+            Some(trusted) => data.insert(CA_CERTIFICATE.to_owned(), trusted),
+            None => data.remove(CA_CERTIFICATE),
+        };
+        issued
+    }
+
+    /// The password that the brokers have for an account. An error if none has one and not all were
+    /// asked.
+    async fn password(&self, account: &str) -> Result<Option<String>, String> {
+        let status = self.cluster.status.clone().unwrap_or_default();
+        let names = BTreeSet::from([account.to_owned()]);
+        let mut failed = None;
+        for master in masters(&status).into_values() {
+            let table = match master {
+                Ok(address) => (self.shared.brokers)
+                    .table(address, MetadataResourceKind::User, &names)
+                    .await
+                    .map_err(|error| error.to_string()),
+                Err(why) => Err(why),
+            };
+            match table {
+                Ok(rows) => {
+                    let row = rows
+                        .get(account)
+                        .and_then(|row| row.as_user()?.info.password.as_deref());
+                    if let Some(password) = row {
+                        return Ok(Some(password.to_owned()));
+                    }
+                }
+                Err(why) => failed = Some(why),
+            }
+        }
+        failed.map_or(Ok(None), Err)
+    }
 }
 
-fn check(secret: &str, user: &DesiredMetadata, data: &SecretData) -> Result<(), Error> {
-    security::check_user_named(&user.name, data)
-        .map_err(|problem| secrets::unusable(secret, &problem))
+/// The account of the generation that the spec asks for, with a new password.
+fn new_password(user: &DesiredMetadata) -> Result<SecretData, Error> {
+    let account = accounts::name(&user.name, user.options.renewal.generation);
+    Ok(security::user(&account, secrets::random()?))
 }

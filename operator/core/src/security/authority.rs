@@ -1,0 +1,209 @@
+//! The renewal of the operator's own certificate authority (CA), as changes of its Secret.
+//!
+//! `tls.crt` and `tls.key` there are always those of the CA that signs. A renewal has three
+//! [steps](CaRenewalStep). Each changes only the content of Secrets, which servers read again while
+//! they run. A key with an empty value counts as absent.
+
+use super::{CA_CERTIFICATE, CERTIFICATE, PRIVATE_KEY, SecretData, generate_ca, value};
+use crate::api::RenewalSpec;
+
+/// The CA that is trusted and does not sign yet.
+const NEXT_CERTIFICATE: &str = "next.crt";
+const NEXT_PRIVATE_KEY: &str = "next.key";
+/// The CA that is still trusted and signs no more.
+const PREVIOUS_CERTIFICATE: &str = "previous.crt";
+/// `caRenewal.generation` of the spec when the newest CA was made.
+const GENERATION: &str = "generation";
+/// The time of the last step, in seconds since 1970.
+const STEP_TIME: &str = "step-time";
+
+/// Time between two steps unless the spec names one: 30 days.
+const DEFAULT_OVERLAP_SECONDS: i32 = 30 * 86_400;
+/// A renewal begins this long before the CA expires, so no certificate outlives its CA.
+const RENEW_BEFORE_SECONDS: i64 = 365 * 86_400;
+
+/// A step of a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CaRenewalStep {
+    /// A new CA is made, and trusted beside the old one.
+    TrustNew,
+    /// The new CA signs all certificates.
+    SignWithNew,
+    /// The old CA is no longer trusted.
+    DropOld,
+}
+
+impl CaRenewalStep {
+    /// The next step, and from when it is due. `expires` is the end of the CA that signs. Times are
+    /// seconds since 1970.
+    pub fn next(authority: &SecretData, expires: i64, spec: RenewalSpec) -> (Self, i64) {
+        let number = |key| value(authority, key).parse::<i64>().ok();
+        let overlap = spec.overlap_seconds.unwrap_or(DEFAULT_OVERLAP_SECONDS);
+        let overlap_ends = number(STEP_TIME).unwrap_or(0) + i64::from(overlap);
+        if !value(authority, NEXT_CERTIFICATE).is_empty() {
+            (Self::SignWithNew, overlap_ends.min(expires))
+        } else if !value(authority, PREVIOUS_CERTIFICATE).is_empty() {
+            (Self::DropOld, overlap_ends)
+        } else if i64::from(spec.generation) > number(GENERATION).unwrap_or(1) {
+            (Self::TrustNew, 0)
+        } else {
+            (Self::TrustNew, expires - RENEW_BEFORE_SECONDS)
+        }
+    }
+
+    /// The content of the CA's Secret after this step.
+    ///
+    /// # Errors
+    ///
+    /// If no new CA can be made.
+    pub fn apply(
+        self,
+        cluster: &str,
+        authority: &SecretData,
+        spec: RenewalSpec,
+        now: i64,
+    ) -> Result<SecretData, rcgen::Error> {
+        let old = |key| value(authority, key);
+        let time = now.to_string();
+        Ok(match self {
+            Self::TrustNew => with_next(authority, &generate(cluster, spec, now)?, now),
+            Self::SignWithNew => with_values(
+                authority,
+                [
+                    (CERTIFICATE, old(NEXT_CERTIFICATE)),
+                    (PRIVATE_KEY, old(NEXT_PRIVATE_KEY)),
+                    (PREVIOUS_CERTIFICATE, old(CERTIFICATE)),
+                    (NEXT_CERTIFICATE, ""),
+                    (NEXT_PRIVATE_KEY, ""),
+                    (STEP_TIME, &time),
+                ],
+            ),
+            Self::DropOld => {
+                with_values(authority, [(PREVIOUS_CERTIFICATE, ""), (STEP_TIME, &time)])
+            }
+        })
+    }
+
+    /// What has happened, for an event.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::TrustNew => "ca.crt has a new CA beside the old one: give it to all clients",
+            Self::SignWithNew => "the new CA signs the certificates; the old one is still trusted",
+            Self::DropOld => "the old CA is no longer trusted",
+        }
+    }
+}
+
+/// The content of the Secret of a new CA, which fulfils all requests for a renewal so far.
+///
+/// # Errors
+///
+/// If no key or certificate can be made.
+pub fn generate(cluster: &str, spec: RenewalSpec, now: i64) -> Result<SecretData, rcgen::Error> {
+    let generation = spec.generation.to_string();
+    let made = generate_ca(cluster, now)?;
+    Ok(with_values(&made, [(GENERATION, &generation)]))
+}
+
+/// If the servers do not trust the CA, because its Secret was deleted or replaced: the content with
+/// which they move to it as in a renewal. Until then nothing can be signed.
+pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<SecretData> {
+    let trusted = value(servers, CA_CERTIFICATE);
+    if trusted.is_empty() || trusted.contains(value(authority, CERTIFICATE)) {
+        return None;
+    }
+    let lost = [
+        (CERTIFICATE, trusted),
+        (PRIVATE_KEY, ""),
+        (PREVIOUS_CERTIFICATE, ""),
+    ];
+    Some(with_next(&with_values(authority, lost), authority, now))
+}
+
+/// Whether the key of the CA that signs is known. See [`adopt`].
+pub fn can_sign(authority: &SecretData) -> bool {
+    !value(authority, PRIVATE_KEY).is_empty()
+}
+
+/// `ca.crt` for servers and clients. It begins with the CA that signs.
+pub fn trust_bundle(authority: &SecretData) -> String {
+    [CERTIFICATE, NEXT_CERTIFICATE, PREVIOUS_CERTIFICATE]
+        .map(|key| value(authority, key))
+        .concat()
+}
+
+/// Whether the CA that signs now has issued the certificate in a Secret that the operator wrote.
+pub fn is_issuer(authority: &SecretData, secret: &SecretData) -> bool {
+    value(secret, CA_CERTIFICATE).starts_with(value(authority, CERTIFICATE))
+}
+
+fn with_next(authority: &SecretData, next: &SecretData, now: i64) -> SecretData {
+    with_values(
+        authority,
+        [
+            (NEXT_CERTIFICATE, value(next, CERTIFICATE)),
+            (NEXT_PRIVATE_KEY, value(next, PRIVATE_KEY)),
+            (GENERATION, value(next, GENERATION)),
+            (STEP_TIME, &now.to_string()),
+        ],
+    )
+}
+
+fn with_values<const N: usize>(data: &SecretData, values: [(&str, &str); N]) -> SecretData {
+    let mut data = data.clone();
+    data.extend(values.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    data
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CaRenewalStep::{DropOld, SignWithNew, TrustNew};
+    use super::*;
+
+    const DAY: i64 = 86_400;
+    const EXPIRES: i64 = 3_650 * DAY;
+
+    #[test]
+    fn a_renewal_begins_a_year_before_the_end_and_waits_between_its_steps() {
+        let spec = RenewalSpec::default();
+        let mut authority = generate("demo", spec, 0).unwrap();
+        let old = authority[CERTIFICATE].clone();
+        let mut seen = Vec::new();
+        for _ in 0..3 {
+            let (step, due) = CaRenewalStep::next(&authority, EXPIRES, spec);
+            authority = step.apply("demo", &authority, spec, due).unwrap();
+            let trusted = trust_bundle(&authority);
+            seen.push((
+                step,
+                due / DAY,
+                trusted.matches("BEGIN").count(),
+                trusted.find(&old).map(|at| at == 0),
+            ));
+        }
+        assert_eq!(
+            seen,
+            [
+                (TrustNew, 3_285, 2, Some(true)),
+                (SignWithNew, 3_315, 2, Some(false)),
+                (DropOld, 3_345, 1, None)
+            ]
+        );
+    }
+
+    #[test]
+    fn a_request_counts_once_and_no_overlap_outlasts_the_ca() {
+        let spec = |generation| RenewalSpec {
+            generation,
+            overlap_seconds: None,
+        };
+        let authority = generate("demo", spec(2), 0).unwrap();
+        let is_asked =
+            |generation| CaRenewalStep::next(&authority, EXPIRES, spec(generation)).1 == 0;
+        assert_eq!([1, 2, 3].map(is_asked), [false, false, true]);
+        let late = TrustNew.apply("demo", &authority, spec(2), EXPIRES - DAY);
+        assert_eq!(
+            CaRenewalStep::next(&late.unwrap(), EXPIRES, spec(2)),
+            (SignWithNew, EXPIRES)
+        );
+    }
+}

@@ -1,0 +1,108 @@
+//! The accounts of a `RocketUser` in the brokers.
+//!
+//! An account has one password, as in Apache RocketMQ. So each renewal of the password makes
+//! another account with the same permissions: `billing`, then `billing@2`. The previous one stays
+//! for the overlap. No name is used twice, and no `RocketUser` can have a name with `@`.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use super::DesiredMetadata;
+use super::patch::MetadataPatch;
+use crate::api::{MAX_RENEWAL_GENERATION, RenewalSpec, UserCredentialsStatus};
+
+/// How long the previous password stays valid unless the spec says so: 7 days.
+const DEFAULT_OVERLAP_SECONDS: i32 = 7 * 86_400;
+
+/// What a `RocketUser` asks of its Secret.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UserSecretOptions {
+    pub renewal: RenewalSpec,
+    pub client_certificate: bool,
+}
+
+impl UserSecretOptions {
+    /// Whether a renewal leaves the previous password valid for some time.
+    pub fn has_overlap(self) -> bool {
+        self.overlap_seconds() > 0
+    }
+
+    fn overlap_seconds(self) -> i64 {
+        let asked = self.renewal.overlap_seconds;
+        asked.unwrap_or(DEFAULT_OVERLAP_SECONDS).into()
+    }
+}
+
+/// The name of a user's account with this generation of the password.
+pub fn name(user: &str, generation: i32) -> String {
+    match generation {
+        1 => user.to_owned(),
+        _ => format!("{user}@{generation}"),
+    }
+}
+
+/// The inverse of [`name`]. Any other text is a name of generation 1.
+pub fn split(account: &str) -> (&str, i32) {
+    account
+        .split_once('@')
+        .and_then(|(user, number)| Some((user, number.parse().ok()?)))
+        .filter(|(_, generation)| (2..=MAX_RENEWAL_GENERATION).contains(generation))
+        .unwrap_or((account, 1))
+}
+
+/// The names of the same user's accounts of all earlier generations.
+pub fn predecessors(account: &str) -> impl Iterator<Item = String> {
+    let (user, generation) = split(account);
+    (1..generation).map(move |earlier| name(user, earlier))
+}
+
+impl DesiredMetadata {
+    /// The accounts that all brokers had last for this very object. Only it may get their
+    /// passwords.
+    pub fn credentials(&self) -> Option<&UserCredentialsStatus> {
+        let credentials = self.status.as_ref()?.credentials.as_ref()?;
+        (Some(&credentials.uid) == self.uid.as_ref()).then_some(credentials)
+    }
+
+    /// The account that stays valid beside `current`. Its overlap begins when the status has
+    /// `current`.
+    pub fn previous_account(&self, current: &str, now: &Time) -> Option<String> {
+        let known = self.credentials().filter(|_| self.options.has_overlap())?;
+        if known.username != current {
+            return Some(known.username.clone());
+        }
+        let ends = known.since.0.as_second() + self.options.overlap_seconds();
+        let previous = known.previous_username.clone();
+        previous.filter(|_| now.0.as_second() < ends)
+    }
+
+    /// The same permissions for another account. It keeps its password, and is never created.
+    pub fn for_account(&self, account: &str) -> Self {
+        let mut other = Self {
+            name: account.to_owned(),
+            problem: None,
+            ..self.clone()
+        };
+        if let MetadataPatch::User(user) = &mut other.patch {
+            user.password = None;
+        }
+        other
+    }
+
+    /// `status.credentials` when all brokers have the account `self.name`.
+    pub fn applied_credentials(&self, previous: Option<&str>, now: &Time) -> UserCredentialsStatus {
+        let same = self
+            .credentials()
+            .filter(|known| known.username == self.name);
+        UserCredentialsStatus {
+            uid: self.uid.clone().unwrap_or_default(),
+            username: self.name.clone(),
+            since: same.map_or(now, |known| &known.since).clone(),
+            previous_username: previous.map(str::to_owned),
+        }
+    }
+
+    /// Whether it is a user whose password is not known.
+    pub(super) fn lacks_password(&self) -> bool {
+        matches!(&self.patch, MetadataPatch::User(user) if user.password.is_none())
+    }
+}

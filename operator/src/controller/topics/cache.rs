@@ -1,0 +1,287 @@
+//! The topics, consumer groups and users that watches have reported, and which of them have changed
+//! since the last reconcile.
+//!
+//! A watch may be late. So what is missing here proves nothing: see
+//! [`super::deletion::confirmed`].
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use kube::ResourceExt as _;
+use kube::core::DeserializeGuard;
+use kube::runtime::watcher::Event;
+use operator_core::api::MetadataResourceStatus;
+use operator_core::topics::{DesiredMetadata, MetadataResourceKind};
+
+use super::KubeMetadataResource;
+use super::pass::MetadataCheckpoint;
+
+/// The objects of one kind that name one RocketCluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct MetadataSetKey {
+    pub(super) kind: MetadataResourceKind,
+    pub(super) namespace: String,
+    pub(super) cluster: String,
+}
+
+/// Kind, namespace and name of an object.
+type ObjectKey = (MetadataResourceKind, String, String);
+
+#[derive(Default)]
+struct MetadataSet {
+    /// By their name in RocketMQ, and their own.
+    objects: BTreeMap<(String, String), DesiredMetadata>,
+    /// Names in RocketMQ whose objects have come, changed or gone.
+    changed: BTreeSet<String>,
+    checkpoint: Option<MetadataCheckpoint>,
+}
+
+#[derive(Default)]
+struct MetadataIndex {
+    /// Whether each watch has delivered its first list, by kind and namespace (`None`: all).
+    watches: HashMap<(MetadataResourceKind, Option<String>), bool>,
+    /// The set of each object, and its name in RocketMQ.
+    places: HashMap<ObjectKey, (MetadataSetKey, String)>,
+    sets: HashMap<MetadataSetKey, MetadataSet>,
+}
+
+impl MetadataIndex {
+    /// `None` without a watch.
+    fn is_synced(&self, key: &MetadataSetKey) -> Option<bool> {
+        let of = |namespace| self.watches.get(&(key.kind, namespace)).copied();
+        of(None).or_else(|| of(Some(key.namespace.clone())))
+    }
+
+    /// Stores or removes an object. Returns the sets that have changed.
+    fn put(
+        &mut self,
+        object: ObjectKey,
+        new: Option<(MetadataSetKey, DesiredMetadata)>,
+    ) -> Vec<MetadataSetKey> {
+        if let Some((key, declaration)) = &new
+            && let Some(set) = self.sets.get(key)
+            && set.objects.get(&row_key(declaration)) == Some(declaration)
+        {
+            return Vec::new();
+        }
+        let mut changed = Vec::new();
+        if let Some((key, name)) = self.places.remove(&object) {
+            let set = self.sets.entry(key.clone()).or_default();
+            set.objects.remove(&(name.clone(), object.2.clone()));
+            set.changed.insert(name);
+            changed.push(key);
+        }
+        if let Some((key, declaration)) = new {
+            let name = declaration.name.clone();
+            let set = self.sets.entry(key.clone()).or_default();
+            set.objects.insert(row_key(&declaration), declaration);
+            set.changed.insert(name.clone());
+            self.places.insert(object, (key.clone(), name));
+            changed.push(key);
+        }
+        changed
+    }
+}
+
+fn row_key(declaration: &DesiredMetadata) -> (String, String) {
+    (declaration.name.clone(), declaration.object.clone())
+}
+
+/// See the description of this file. Without watches nothing is remembered.
+#[derive(Default)]
+pub(crate) struct MetadataObjectCache(Mutex<MetadataIndex>);
+
+impl MetadataObjectCache {
+    fn lock(&self) -> MutexGuard<'_, MetadataIndex> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets everything, because the watches have ended.
+    pub(super) fn clear(&self) {
+        *self.lock() = MetadataIndex::default();
+    }
+
+    /// Whether a watch has begun, and has not listed all objects yet.
+    pub(super) fn is_loading(&self, key: &MetadataSetKey) -> bool {
+        self.lock().is_synced(key) == Some(false)
+    }
+
+    pub(super) fn has_objects(&self, key: &MetadataSetKey) -> bool {
+        let index = self.lock();
+        let set = index.sets.get(key);
+        set.is_some_and(|set| !set.objects.is_empty())
+    }
+
+    /// The objects with these names in RocketMQ, or all. `None` without a watch.
+    pub(super) fn objects(
+        &self,
+        key: &MetadataSetKey,
+        names: Option<&BTreeSet<String>>,
+    ) -> Option<Vec<DesiredMetadata>> {
+        let index = self.lock();
+        index.is_synced(key)?;
+        let Some(set) = index.sets.get(key) else {
+            return Some(Vec::new());
+        };
+        let Some(names) = names else {
+            return Some(set.objects.values().cloned().collect());
+        };
+        let named = names.iter().flat_map(|name| {
+            let rows = set.objects.range((name.clone(), String::new())..);
+            rows.map(|(_, object)| object)
+                .take_while(move |object| object.name == *name)
+        });
+        Some(named.cloned().collect())
+    }
+
+    /// Removes and returns the changed names and the checkpoint. A reconcile that fails stores no
+    /// new checkpoint, so the next one looks at everything.
+    pub(super) fn take_changes(
+        &self,
+        key: &MetadataSetKey,
+    ) -> (BTreeSet<String>, Option<MetadataCheckpoint>) {
+        let mut index = self.lock();
+        let Some(set) = index.sets.get_mut(key) else {
+            return Default::default();
+        };
+        let taken = (std::mem::take(&mut set.changed), set.checkpoint.take());
+        if set.objects.is_empty() {
+            index.sets.remove(key);
+        }
+        taken
+    }
+
+    pub(super) fn set_checkpoint(&self, key: &MetadataSetKey, checkpoint: MetadataCheckpoint) {
+        let mut index = self.lock();
+        if index.is_synced(key).is_some() {
+            index.sets.entry(key.clone()).or_default().checkpoint = Some(checkpoint);
+        }
+    }
+
+    /// Replaces the status `from` of an object, so that the operator's own write is no change when
+    /// the watch reports it. Returns false if the object has changed since it was read here.
+    pub(super) fn replace_status(
+        &self,
+        key: &MetadataSetKey,
+        object: &DesiredMetadata,
+        from: Option<&MetadataResourceStatus>,
+        to: Option<&MetadataResourceStatus>,
+    ) -> bool {
+        let index = &mut *self.lock();
+        if index.is_synced(key).is_none() {
+            return true;
+        }
+        let own = (key.kind, key.namespace.clone(), object.object.clone());
+        let known = index.places.get(&own).and_then(|(key, name)| {
+            let row = (name.clone(), object.object.clone());
+            index.sets.get_mut(key)?.objects.get_mut(&row)
+        });
+        match known {
+            Some(known)
+                if (&known.uid, known.generation) == (&object.uid, object.generation)
+                    && known.status.as_ref() == from =>
+            {
+                known.status = to.cloned();
+                true
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Writes the events of one watch into the cache.
+pub(super) struct MetadataCacheWriter {
+    kind: MetadataResourceKind,
+    /// `None`: all namespaces.
+    namespace: Option<String>,
+    /// The objects of the list that is being delivered.
+    listed: HashSet<ObjectKey>,
+}
+
+impl MetadataCacheWriter {
+    pub(super) fn new(
+        cache: &MetadataObjectCache,
+        kind: MetadataResourceKind,
+        namespace: Option<&str>,
+    ) -> Self {
+        let namespace = namespace.map(str::to_owned);
+        cache
+            .lock()
+            .watches
+            .insert((kind, namespace.clone()), false);
+        Self {
+            kind,
+            namespace,
+            listed: HashSet::new(),
+        }
+    }
+
+    /// Returns the sets that need a reconcile.
+    pub(super) fn apply<K: KubeMetadataResource>(
+        &mut self,
+        cache: &MetadataObjectCache,
+        event: Event<DeserializeGuard<K>>,
+    ) -> Vec<MetadataSetKey> {
+        let key_of = |object: &DeserializeGuard<K>| {
+            let namespace = object.namespace().unwrap_or_default();
+            (K::KIND, namespace, object.name_any())
+        };
+        match event {
+            Event::Apply(object) => cache.lock().put(key_of(&object), declared(&object)),
+            Event::Delete(object) => cache.lock().put(key_of(&object), None),
+            Event::Init => {
+                self.listed.clear();
+                Vec::new()
+            }
+            Event::InitApply(object) => {
+                self.listed.insert(key_of(&object));
+                cache.lock().put(key_of(&object), declared(&object));
+                Vec::new()
+            }
+            Event::InitDone => self.finish_list(&mut cache.lock()),
+        }
+    }
+
+    /// Removes what was deleted while the watch was interrupted.
+    fn finish_list(&mut self, index: &mut MetadataIndex) -> Vec<MetadataSetKey> {
+        let listed = std::mem::take(&mut self.listed);
+        let covers = |kind: MetadataResourceKind, namespace: &String| {
+            kind == self.kind && self.namespace.as_ref().is_none_or(|own| own == namespace)
+        };
+        let known = index.places.keys();
+        let gone: Vec<ObjectKey> = known
+            .filter(|object| covers(object.0, &object.1) && !listed.contains(*object))
+            .cloned()
+            .collect();
+        for object in gone {
+            index.put(object, None);
+        }
+        index
+            .watches
+            .insert((self.kind, self.namespace.clone()), true);
+        let keys = index.sets.keys();
+        keys.filter(|key| covers(key.kind, &key.namespace))
+            .cloned()
+            .collect()
+    }
+}
+
+/// What an object declares. `None` if it cannot be read, or is being deleted: its topic then goes
+/// as if the object were gone already.
+pub(super) fn declared<K: KubeMetadataResource>(
+    object: &DeserializeGuard<K>,
+) -> Option<(MetadataSetKey, DesiredMetadata)> {
+    let namespace = object.namespace().unwrap_or_default();
+    let object = object.0.as_ref().inspect_err(|invalid| {
+        let name = invalid.metadata.name.as_deref();
+        tracing::warn!(namespace, kind = %K::kind(&()), name, error = invalid.error, "not readable");
+    });
+    let object = object.ok()?;
+    let key = MetadataSetKey {
+        kind: K::KIND,
+        namespace,
+        cluster: object.cluster().to_owned(),
+    };
+    let stays = object.meta().deletion_timestamp.is_none();
+    stays.then(|| (key, object.declaration()))
+}

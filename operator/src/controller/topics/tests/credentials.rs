@@ -1,0 +1,232 @@
+//! New passwords, client certificates and addresses in the Secrets of users.
+
+use operator_core::security::SecretData;
+use remoting::tls::{PemBundle, verify_mutual};
+
+use super::*;
+
+const USERS: &str = "rocketusers";
+
+fn secret(fake: &FakeKube, name: &str) -> SecretData {
+    secrets::contents(&serde_json::from_value(fake.get("secrets", name).unwrap()).unwrap())
+}
+
+fn status(fake: &FakeKube) -> Value {
+    fake.get(USERS, "billing").unwrap()["status"].take()
+}
+
+fn set(fake: &FakeKube, field: &str, value: Value) {
+    fake.edit(USERS, "billing", |o| o["spec"][field] = value);
+}
+
+/// The passwords of the accounts of `billing` in a broker, by name.
+fn accounts(memory: &FakeMetadataAdmin, broker: &str) -> BTreeMap<String, String> {
+    let tables = memory.tables.lock().unwrap();
+    let rows = tables[broker].iter().filter(|(name, _)| *name != "admin");
+    rows.map(|(name, row)| {
+        let password = row.as_user().unwrap().info.password.clone();
+        (name.clone(), password.unwrap())
+    })
+    .collect()
+}
+
+/// Name and password in the user's Secret.
+fn published(fake: &FakeKube) -> (String, String) {
+    let data = secret(fake, USER_SECRET);
+    (data["username"].clone(), data["password"].clone())
+}
+
+#[tokio::test]
+async fn a_new_password_is_on_all_brokers_before_it_is_in_the_secret_and_the_old_one_ends_later() {
+    let (fake, memory, shared) = setup_with_user().await;
+    let old = published(&fake);
+    set(&fake, "passwordRenewal", json!({"generation": 2}));
+    memory.away.lock().unwrap().insert("b".to_owned());
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(published(&fake), old);
+
+    memory.away.lock().unwrap().clear();
+    set(&fake, "superUser", json!(true));
+    reconcile_once(&fake, &shared).await.unwrap();
+    let new = published(&fake);
+    assert!(new.0 == "billing@2" && new.1 != old.1);
+    reconcile_once(&fake, &shared).await.unwrap();
+    for broker in ["a", "b"] {
+        assert_eq!(accounts(&memory, broker), [old.clone(), new.clone()].into());
+    }
+    assert_eq!(status(&fake)["credentials"]["previousUsername"], "billing");
+    // The old account follows the permissions of the spec.
+    let row = memory
+        .answer("a", |table| table["billing"].clone())
+        .unwrap();
+    let kind = row.as_user().unwrap().info.user_type.as_deref();
+    assert_eq!(kind, Some("Super"));
+
+    fake.edit(USERS, "billing", |o| {
+        o["status"]["credentials"]["since"] = json!("2020-01-01T00:00:00Z");
+    });
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(accounts(&memory, "b"), [new.clone()].into());
+    assert!(status(&fake)["credentials"]["previousUsername"].is_null());
+
+    // A backup brings the old account back, and the Secret is lost.
+    let restore = |table: &mut BrokerMetadataTable| table.insert("billing".to_owned(), row);
+    memory.answer("a", restore).unwrap();
+    fake.remove("secrets", USER_SECRET);
+    let shared = super::shared(&fake, &memory);
+    with_users(&fake, &shared).await;
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(published(&fake), new);
+    assert_eq!(accounts(&memory, "a"), [new].into());
+}
+
+#[tokio::test]
+async fn the_secret_is_valid_wherever_a_renewal_is_interrupted() {
+    for when in [CrashPoint::Before, CrashPoint::After] {
+        // The notes, the Secret and the status.
+        for call in 1..=3 {
+            let (fake, memory, shared) = setup_with_user().await;
+            let old = published(&fake);
+            set(&fake, "passwordRenewal", json!({"generation": 2}));
+            fake.crash_after(call, when);
+            reconcile_once(&fake, &shared).await.unwrap_err();
+            let between = published(&fake);
+            reconcile_once(&fake, &shared).await.unwrap();
+            let all = BTreeMap::from([old, published(&fake)]);
+            assert_eq!((all.len(), &all[&between.0]), (2, &between.1));
+            assert_eq!(accounts(&memory, "a"), all, "{when:?} {call}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_revocation_has_no_overlap_and_waits_for_no_broker() {
+    let (fake, memory, shared) = setup_with_user().await;
+    memory.away.lock().unwrap().insert("b".to_owned());
+    let revocation = json!({"generation": 2, "overlapSeconds": 0});
+    set(&fake, "passwordRenewal", revocation);
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(published(&fake).0, "billing@2");
+    assert_eq!(accounts(&memory, "a"), [published(&fake)].into());
+
+    // Neither a longer overlap nor the old spec brings the password back.
+    memory.away.lock().unwrap().clear();
+    reconcile_once(&fake, &shared).await.unwrap();
+    set(&fake, "passwordRenewal", Value::Null);
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(accounts(&memory, "b"), [published(&fake)].into());
+
+    set(&fake, "passwordRenewal", json!({"generation": 3}));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(accounts(&memory, "a").len(), 2);
+    fake.remove(USERS, "billing");
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(memory.has("a"), ["admin=null"]);
+}
+
+#[tokio::test]
+async fn a_younger_object_gets_no_account_of_a_renewed_user() {
+    let (fake, memory, shared) = setup_with_user().await;
+    let revocation = json!({"generation": 2, "overlapSeconds": 0});
+    set(&fake, "passwordRenewal", revocation);
+    let spec = json!({"cluster": "demo", "user": "billing"});
+    apply(&fake, USERS, "twin", spec);
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "twin"), "False NotTheOldest");
+    assert_eq!(accounts(&memory, "a"), [published(&fake)].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_never_gets_a_password_that_it_has_not_set() {
+    let (fake, memory, shared) = setup_with_user().await;
+    let (_, foreign) = published(&fake);
+    // The user stays on the brokers, as one that somebody made by hand.
+    fake.remove(USERS, "billing");
+    fake.remove("secrets", USER_SECRET);
+    let spec = json!({"cluster": "demo", "user": "billing", "secretName": USER_SECRET});
+    apply(&fake, USERS, "thief", spec);
+    *memory.away.lock().unwrap() = ["a".to_owned()].into();
+    reconcile_once(&fake, &shared).await.unwrap();
+    fake.remove("secrets", USER_SECRET);
+    memory.away.lock().unwrap().clear();
+    tokio::time::advance(users::CACHE_TTL).await;
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_ne!(effective_password(&fake, &memory, USER_SECRET), foreign);
+}
+
+#[tokio::test]
+async fn a_secret_of_the_user_is_never_written_and_can_be_followed_by_another() {
+    let (fake, memory, shared) = setup();
+    with_users(&fake, &shared).await;
+    // `billing` and `billing@2`, with the passwords `x` and `y`.
+    for (name, username, password) in [
+        ("one", "YmlsbGluZw==", "eA=="),
+        ("two", "YmlsbGluZ0Ay", "eQ=="),
+    ] {
+        let data = json!({"username": username, "password": password});
+        fake.insert("secrets", json!({"metadata": {"name": name}, "data": data}));
+    }
+    let spec = json!({"cluster": "demo", "secretName": "one"});
+    apply(&fake, USERS, "billing", spec);
+    reconcile_once(&fake, &shared).await.unwrap();
+    set(&fake, "passwordRenewal", json!({"generation": 2}));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
+    set(&fake, "secretName", json!("two"));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "billing"), "True AsAsked");
+    assert_eq!(
+        Vec::from_iter(accounts(&memory, "a").into_values()),
+        ["x", "y"]
+    );
+    assert_eq!(secret(&fake, "one").len(), 2);
+    assert!(status(&fake)["binding"].is_null());
+}
+
+#[tokio::test]
+async fn a_secret_has_addresses_the_ca_and_a_client_certificate_that_follows_the_ca() {
+    let (fake, _, shared) = setup_with_user().await;
+    set(&fake, "clientCertificate", json!(true));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
+
+    let reconcile_with = async |tls: Value| {
+        with_security(&fake, &shared, json!({"authentication": {}, "tls": tls})).await;
+        fake.edit("rocketclusters", "demo", |o| {
+            let address = "demo-namesrv.shop.svc:9876";
+            o["status"]["nameServers"] = json!({"ready": 1, "replicas": 1, "address": address});
+        });
+        reconcile_once(&fake, &shared).await.unwrap();
+        secret(&fake, USER_SECRET)
+    };
+    let first = reconcile_with(json!({})).await;
+    assert_eq!(ready(&fake, USERS, "billing"), "True AsAsked");
+    assert_eq!(status(&fake)["binding"]["name"], USER_SECRET);
+    assert_eq!(
+        ["type", "host", "port"].map(|key| &*first[key]),
+        ["rocketmq", "demo-namesrv.shop.svc", "9876"]
+    );
+    let servers = secret(&fake, "demo-rocketmq-tls");
+    assert_eq!(first["ca.crt"], servers["ca.crt"]);
+    let pem = PemBundle {
+        certificate: first["tls.crt"].clone(),
+        key: first["tls.key"].clone(),
+        trust: Some(first["ca.crt"].clone()),
+    };
+    let as_server = verify_mutual(&pem, now().0.as_second()).unwrap_err();
+    assert!(as_server.to_string().contains("usage"), "{as_server}");
+    assert!(reconcile_with(json!({})).await == first);
+
+    // The CAs, and whether the certificate is still the first one.
+    let mut seen = Vec::new();
+    for _ in 0..4 {
+        let renewal = json!({"generation": 2, "overlapSeconds": 0});
+        let data = reconcile_with(json!({"caRenewal": renewal})).await;
+        let is_first = data["tls.crt"] == first["tls.crt"];
+        seen.push((data["ca.crt"].matches("BEGIN").count(), is_first));
+    }
+    assert_eq!(seen, [(2, true), (2, false), (2, false), (1, false)]);
+
+    set(&fake, "clientCertificate", json!(false));
+    assert!(!reconcile_with(json!({})).await.contains_key("tls.key"));
+}
