@@ -19,6 +19,8 @@ spec:
       every: 30s
       keep: 7d
       secretName: backup-s3
+      restoreWhenEmpty: true              # the same file brings the messages back after a disaster
+      drill: {every: 1d}
 ---
 apiVersion: rocketcluster.io/v1alpha1
 kind: RocketBackup

@@ -73,7 +73,7 @@ impl MulticallProgram {
 
 /// Ends this process when its supervisor ends. Otherwise the next supervisor could not start the
 /// pod again.
-fn exit_with_supervisor() -> Result<()> {
+pub(crate) fn exit_with_supervisor() -> Result<()> {
     let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return Ok(());
     };

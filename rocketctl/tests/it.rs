@@ -8,6 +8,8 @@ mod commands;
 mod console;
 #[path = "it/containers.rs"]
 mod containers;
+#[path = "it/disaster.rs"]
+mod disaster;
 #[path = "it/promote.rs"]
 mod promote;
 #[path = "it/store.rs"]

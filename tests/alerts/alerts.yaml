@@ -325,6 +325,32 @@ tests:
         description: The operator waits for something that it cannot solve itself.
         runbook: docs/monitoring.md#rocketclusterdegraded
 
+- name: a restore drill that fails for a while, and one that never ends
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_backup_drill_failed{pod="demo-broker-0-0"}', values: '0x5 1x10 0x70'}
+  - {series: 'rocketmq_backup_drill_last_success_timestamp_seconds{pod="demo-broker-1-0"}', values: '0x85'}
+  - {series: 'rocketmq_backup_drill_interval_seconds{pod="demo-broker-1-0"}', values: '300x85'}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: RocketMQRestoreDrillFails}
+  - eval_time: 12m
+    alertname: RocketMQRestoreDrillFails
+    exp_alerts:
+    - exp_labels: {severity: warning, pod: demo-broker-0-0}
+      exp_annotations:
+        summary: The restore drill of demo-broker-0-0 fails
+        description: Its backup may be unusable.
+        runbook: docs/monitoring.md#rocketmqrestoredrillfails
+  - {eval_time: 65m, alertname: RocketMQRestoreDrillFails}
+  - eval_time: 80m
+    alertname: RocketMQRestoreDrillFails
+    exp_alerts:
+    - exp_labels: {severity: warning, pod: demo-broker-1-0}
+      exp_annotations:
+        summary: The restore drill of demo-broker-1-0 fails
+        description: Its backup may be unusable.
+        runbook: docs/monitoring.md#rocketmqrestoredrillfails
+
 - name: backups that stopped, and one that is made only once an hour
   interval: 1m
   input_series:

@@ -175,6 +175,35 @@ spec:
                   backup:
                     description: Continuous backups to S3, by a sidecar of each broker.
                     properties:
+                      drill:
+                        description: |-
+                          Restore drills: each sidecar restores its newest backup, starts a broker with it, and reads
+                          from all queues; `drill: {}` is enough. Default: none.
+                        properties:
+                          every:
+                            default: 1d
+                            description: >-
+                              Time between two drills. One that has failed is repeated after an hour at the
+                              latest.
+                            maxLength: 8
+                            pattern: ^[1-9][0-9]*[smhd]$
+                            type: string
+                          storageClassName:
+                            description: "Storage class of this volume. Default: the cluster's default class."
+                            maxLength: 253
+                            type: string
+                          volumeSize:
+                            description: |-
+                              Size of an ephemeral volume of each broker's pod for the restored store. Default: the disk
+                              of the node, of which a drill leaves 15 % free.
+                            maxLength: 24
+                            minLength: 1
+                            pattern: ^[1-9][0-9]{0,14}(Ki|Mi|Gi|Ti|k|M|G|T)$
+                            type: string
+                        type: object
+                        x-kubernetes-validations:
+                        - message: storageClassName needs volumeSize
+                          rule: has(self.volumeSize) || !has(self.storageClassName)
                       every:
                         default: 30s
                         description: |-
@@ -213,10 +242,17 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
                             type: object
                         type: object
+                      restoreWhenEmpty:
+                        description: |-
+                          A broker group in which no member has data is restored from its newest backup. It begins
+                          empty only if the object store answers that there is none. So the same file serves on the
+                          first day and after a disaster.
+                        type: boolean
                       secretName:
                         description: |-
                           A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-                          AWS_REGION, AWS_ENDPOINT_URL. Default: the role of the pods' service account.
+                          AWS_REGION, AWS_ENDPOINT_URL; and ca.crt for a server with a private CA. Changes need no
+                          restart. Default: the role of the pods' service account.
                         maxLength: 253
                         minLength: 1
                         type: string
@@ -8104,11 +8140,38 @@ spec:
               readyNameServers:
                 description: "`2/2`: ready name servers, of those requested."
                 type: string
+              restoreDrill:
+                description: The last restore drills, with broker.backup.drill.
+                properties:
+                  durationSeconds:
+                    description: How long the slowest of them took, from the first download to the last check.
+                    format: int64
+                    type: integer
+                  message:
+                    description: What they have found.
+                    type: string
+                  succeeded:
+                    description: Whether all of them have succeeded.
+                    type: boolean
+                  time:
+                    description: When the oldest of them ended.
+                    format: date-time
+                    type: string
+                required:
+                - durationSeconds
+                - message
+                - succeeded
+                - time
+                type: object
               restored:
                 description: |-
                   Whether all brokers have run since the cluster began with a backup. From then on, an empty
-                  volume is never filled from it.
+                  volume is never filled from broker.restore.
                 type: boolean
+              restoredAt:
+                description: When a broker was last filled from a backup.
+                format: date-time
+                type: string
               scaleIn:
                 description: The removal of a broker group, while one goes on.
                 properties:

@@ -4,6 +4,12 @@
 pub const BACKUP: &str = "backup";
 /// Name of the init container and of its volume.
 pub const RESTORE: &str = "restore";
+/// The volume with the Secret of the sidecar.
+pub(crate) const BACKUP_SECRET_VOLUME: &str = "rocketmq-backup-s3";
+/// The volume with the Secret of the init container.
+pub(crate) const RESTORE_SECRET_VOLUME: &str = "rocketmq-restore-s3";
+/// The volume into which a drill restores.
+pub(crate) const DRILL_VOLUME: &str = "rocketmq-drill";
 /// The volume with the certificates.
 pub(crate) const TLS_VOLUME: &str = "rocketmq-tls";
 /// The volume with a second CA, while a cluster moves from one to the other.

@@ -9,6 +9,7 @@
 //!
 //! The status stores the start of every wait. A wait that takes too long always becomes `Degraded`.
 
+mod backups;
 mod console;
 mod failover;
 mod remedies;
@@ -149,9 +150,11 @@ pub fn status(
     // A planned restart takes the one member that a group can spare.
     let to_spare: &[ObservedBrokerGroup] = if rolls { &[] } else { &groups };
     let mut degraded = degraded_condition(plan, observed, &wanted, to_spare, &waiting, now);
+    let restore_drill = backups::restore_drill(cluster, observed, previous);
     let others = [
         scale_in::degraded_reason(plan, scale_in.as_ref(), now),
-        overdue_backups(observed),
+        backups::overdue(observed),
+        backups::failed_drill(restore_drill.as_ref()),
     ];
     let of_groups = (groups.iter())
         .filter_map(|group| failover::degraded_reason(cluster, group, &waiting, rolls, now));
@@ -167,14 +170,6 @@ pub fn status(
         says.insert(0, ready);
     }
     says.extend(for_tools);
-    if let Some(warning) = cluster.security.warning() {
-        says.push(ConditionUpdate::new(
-            SECURITY_WARNING,
-            true,
-            "UsersWithoutTls",
-            warning,
-        ));
-    }
 
     let generation = cluster.generation;
     let mut rows: Vec<BrokerStatus> = wanted
@@ -184,6 +179,17 @@ pub fn status(
         .collect();
     rows.sort_by_key(|row| natural_sort_key(&row.pod));
 
+    let restored = backups::has_begun(cluster, &rows, previous);
+    let restored_at = backups::restored_at(cluster, observed, restored, previous, now);
+    let mut warning = ConditionUpdate::new(SECURITY_WARNING, false, "", "");
+    if let Some(message) = backups::revived_credentials(cluster, restored_at.as_ref(), now) {
+        warning.add_cause("RestoredCredentials", message);
+    }
+    if let Some(message) = cluster.security.warning() {
+        warning.add_cause("UsersWithoutTls", message.to_owned());
+    }
+    says.extend(warning.status.then_some(warning));
+
     RocketClusterStatus {
         observed_generation: generation,
         operator_version: Some(cluster.operator_version.clone()),
@@ -191,8 +197,9 @@ pub fn status(
         conditions: conditions(says, generation, previous, now),
         name_servers: Some(name_servers_status(cluster, observed, name_servers_well)),
         grpc: grpc_status(cluster, observed),
-        restored: cluster.broker.restore.is_some()
-            && (previous.is_some_and(|status| status.restored) || has_started(cluster, &rows)),
+        restored,
+        restored_at,
+        restore_drill,
         brokers: rows,
         console: console::console_status(cluster, observed),
         waiting,
@@ -367,24 +374,6 @@ fn grpc_status(
             external_address: observed.external.grpc_endpoints(),
         }
     })
-}
-
-/// Whether the first broker of each group is ready. It has what was restored; the others copy it.
-fn has_started(cluster: &ValidatedClusterSpec, brokers: &[BrokerStatus]) -> bool {
-    !brokers.is_empty()
-        && (0..cluster.broker.groups)
-            .map(|group| names::broker_pod(&cluster.name, group, 0))
-            .all(|pod| brokers.iter().any(|row| row.pod == pod && row.ready))
-}
-
-/// Brokers whose stores have not been backed up for too long.
-fn overdue_backups(observed: &ObservedCluster) -> Option<(&'static str, String)> {
-    let why = |pod: &ObservedPod| {
-        let why = pod.server.as_ref()?.not_saved.as_ref()?;
-        Some(format!("{} is not backed up: {why}", pod.name))
-    };
-    let all: Vec<String> = observed.pods.iter().filter_map(why).collect();
-    (!all.is_empty()).then(|| ("BackupsFail", list(&all)))
 }
 
 /// What users have asked for that differs from normal operation, a sentence each.

@@ -184,6 +184,11 @@ impl BrokerGroupCloseReason {
 }
 
 impl ValidatedBrokerSpec {
+    /// Whether [`Self::restore`] stands for `backup.restoreWhenEmpty`.
+    pub fn restores_when_empty(&self) -> bool {
+        (self.backup.as_ref()).is_some_and(|(_, backup)| backup.restore_when_empty)
+    }
+
     /// The number of brokers that a group should have now.
     pub fn replicas(&self, group: i32) -> i32 {
         self.staged
@@ -410,6 +415,7 @@ pub fn validate(
                 .broker
                 .restore
                 .clone()
+                .or_else(|| spec.broker.backup.as_ref()?.own_backups())
                 .map(|restore| (format!("{repository}/rocketctl:{tag}"), restore)),
             restored: cluster
                 .status
@@ -538,8 +544,8 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
         check_pod(path, pod, problems);
         check_env(path, pod, problems);
     }
-    if spec.broker.backup.is_some() {
-        check_container_name(BACKUP, "backup", &spec.broker.pod, problems);
+    if let Some(backup) = &spec.broker.backup {
+        check_backup(backup, spec, problems);
     }
     if let Some(restore) = &spec.broker.restore {
         check_restore(restore, &spec.broker.pod, problems);
@@ -849,13 +855,43 @@ fn additional_containers(pod: &PodOverrides) -> impl Iterator<Item = (&'static s
     sidecars.chain(pod.init_containers.iter().map(|c| ("initContainers", c)))
 }
 
-fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
-    check_container_name(RESTORE, "restore", pod, problems);
-    if pod.volumes.iter().any(|volume| volume.name == RESTORE) {
-        let sentence =
-            format!("with spec.broker.restore, the name {RESTORE} belongs to the operator");
+/// The same for volumes.
+fn check_volume_names(
+    names: [&str; 2],
+    field: &str,
+    pod: &PodOverrides,
+    problems: &mut SpecFieldErrors,
+) {
+    let is_taken = |name: &&str| pod.volumes.iter().any(|volume| volume.name == *name);
+    for name in names.into_iter().filter(is_taken) {
+        let sentence = format!("with spec.broker.{field}, the name {name} belongs to the operator");
         problems.add("spec.broker.pod.volumes", sentence);
     }
+}
+
+fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
+    let pod = &spec.broker.pod;
+    check_container_name(BACKUP, "backup", pod, problems);
+    let volumes = [names::BACKUP_SECRET_VOLUME, names::DRILL_VOLUME];
+    check_volume_names(volumes, "backup", pod, problems);
+    match (backup.own_backups(), &spec.broker.restore) {
+        (Some(_), Some(_)) => problems.add(
+            "spec.broker.backup.restoreWhenEmpty",
+            "spec.broker.restore names another backup: let the cluster begin with that one, and then replace it by this field",
+        ),
+        (Some(own), None) => check_restore(&own, pod, problems),
+        (None, _) => {}
+    }
+}
+
+fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
+    check_container_name(RESTORE, "restore", pod, problems);
+    check_volume_names(
+        [RESTORE, names::RESTORE_SECRET_VOLUME],
+        "restore",
+        pod,
+        problems,
+    );
     if let Some(at) = &restore.at
         && at.parse::<Timestamp>().is_err()
     {

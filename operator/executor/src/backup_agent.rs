@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hyper::Request;
 use hyper::header::AUTHORIZATION;
-use operator_core::backups::BackupProgress;
+use operator_core::backups::{BackupAgentReport, BackupProgress};
 use remoting::signature::SigningKey;
 use serde::Deserialize;
 
@@ -92,10 +92,15 @@ impl BackupAgentClient for HttpBackupAgentClient {
     }
 }
 
-/// Why the sidecar at `ip:port` has made no backup for too long; `None` if all is well, or if it
-/// does not answer yet.
-pub(crate) async fn overdue(agent: &str) -> Option<String> {
+/// What the sidecar at `ip:port` says about itself; `None` if it does not answer yet.
+pub async fn report(agent: &str) -> Option<BackupAgentReport> {
     let response = http::get(&format!("http://{agent}/backups"), TIMEOUT).await;
-    let progress: BackupAgentResponse = serde_json::from_slice(&response.ok()?).ok()?;
-    progress.error
+    serde_json::from_slice(&response.ok()?).ok()
+}
+
+/// Whether the broker beside the sidecar at `host:port` has anything in its log. Only the sidecar
+/// of this pod answers, so that another one with its former address is not taken for it.
+pub async fn has_data(agent: &str, namespace: &str, pod: &str) -> Result<bool, BackupAgentError> {
+    let url = format!("http://{agent}/stores/{namespace}/{pod}");
+    Ok(serde_json::from_slice(&http::get(&url, TIMEOUT).await?)?)
 }

@@ -437,8 +437,8 @@ impl RemotingClusterAdmin {
                 })
             }
         };
-        let not_saved = match &target.agent {
-            Some(agent) => backup_agent::overdue(agent).await,
+        let backups = match &target.agent {
+            Some(agent) => backup_agent::report(agent).await,
             None => None,
         };
         let listed: Vec<Option<i64>> = tables
@@ -463,7 +463,7 @@ impl RemotingClusterAdmin {
                 .filter(|(key, _)| keys::is_dynamic(key))
                 .collect(),
             replication,
-            not_saved,
+            backups: backups.unwrap_or_default(),
             ..ObservedServerStatus::default()
         })
     }

@@ -54,6 +54,14 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Whether the object store has answered, and has no backup of the requested time or name.
+    pub fn is_absence(&self) -> bool {
+        matches!(
+            self,
+            Self::None { .. } | Self::TooOld { .. } | Self::NoName { .. }
+        )
+    }
+
     pub(crate) fn io(
         what: &'static str,
         path: impl Into<PathBuf>,

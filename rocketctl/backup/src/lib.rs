@@ -10,6 +10,7 @@
 //!   the backup made at this time
 //! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
 //! - `conflicts/<time>`: empty; a store with another log was refused after the backup of this time
+//! - `notes/<name>`: what other programs remember about the directory, such as the last restore drill
 //!
 //! The manifest is written last, so a backup is either whole or does not exist. A later backup uses
 //! the objects of the earlier ones again and adds what is new. Times are milliseconds since 1970
@@ -24,13 +25,14 @@ mod objects;
 pub mod plan;
 mod prune;
 mod restore;
+mod s3;
 
 pub use create::{BackupCreateOutcome, BackupSourceStore};
 pub use error::BackupError;
 pub use manifest::{BackupManifest, BackupObject, NamedBackup};
-pub use objects::BackupRepository;
+pub use objects::{BackupRepository, ReloadingBackupRepository};
 pub use prune::{BackupPruneSummary, prune};
 pub use restore::{
-    BackupVerifySummary, RestorePoint, RestoreSummary, has_store, list, most_complete, restore,
-    verify,
+    BackupVerifySummary, RestorePoint, RestoreSummary, has_store, list, log_manifest,
+    most_complete, restore, verify,
 };

@@ -2,28 +2,25 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::BackupError;
 use crate::manifest::{BackupManifest, BackupObject, NamedBackup};
-
-/// Limit for the transfer of one object of [`crate::plan::MAX_PART`] bytes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a failed request is repeated. Without credentials this is also the time until the
-/// error.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::s3::S3Settings;
 
 /// Directory of the objects that give backups a name.
 const NAMED: &str = "named";
 /// Directory of the objects with the content of a store.
 const OBJECTS: &str = "objects";
+/// Directory of what other programs remember.
+const NOTES: &str = "notes";
 const MISSING: &str = "missing";
 
 /// A directory in an object store.
@@ -41,7 +38,8 @@ impl BackupRepository {
     /// `url` is `s3://bucket/directory`, `file:///directory` or a path. Region, endpoint and
     /// credentials of S3 come from the environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
     /// `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL` and the variables of web identities
-    /// and containers.
+    /// and containers. Files with these names in the directory `ROCKETCTL_S3_DIR` replace the
+    /// variables, and `ca.crt` there has further authorities to trust.
     pub fn open(url: &str) -> Result<Self, BackupError> {
         let unknown = || BackupError::Url {
             url: url.to_owned(),
@@ -52,7 +50,7 @@ impl BackupRepository {
         };
         if let Some(rest) = url.strip_prefix("s3://") {
             let (_, directory) = rest.split_once('/').unwrap_or((rest, ""));
-            let store = s3(url).build().map_err(failed)?;
+            let store = S3Settings::read()?.client(url).map_err(failed)?;
             return Ok(Self::from_store(Arc::new(store), directory, url));
         }
         let path = local(url).ok_or_else(unknown)?;
@@ -185,14 +183,26 @@ impl BackupRepository {
 
     /// The backup with this name.
     pub async fn named(&self, name: &str) -> Result<Option<NamedBackup>, BackupError> {
-        let object = format!("{NAMED}/{name}");
-        let Some(bytes) = self.find(&object).await? else {
-            return Ok(None);
-        };
-        let named = serde_json::from_slice(&bytes);
-        named
-            .map(Some)
-            .map_err(|_| self.damaged(&object, "damaged"))
+        self.find_json(&format!("{NAMED}/{name}")).await
+    }
+
+    async fn find_json<T: DeserializeOwned>(&self, object: &str) -> Result<Option<T>, BackupError> {
+        let bytes = self.find(object).await?;
+        let parsed = bytes.map(|bytes| serde_json::from_slice(&bytes));
+        parsed
+            .transpose()
+            .map_err(|_| self.damaged(object, "damaged"))
+    }
+
+    /// What [`Self::put_note`] has stored under this name.
+    pub async fn note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, BackupError> {
+        self.find_json(&format!("{NOTES}/{name}")).await
+    }
+
+    /// Stores a small value beside the backups. No restore reads it, and no prune deletes it.
+    pub async fn put_note(&self, name: &str, note: &impl Serialize) -> Result<(), BackupError> {
+        let bytes = serde_json::to_vec(note).unwrap_or_default();
+        self.put(&format!("{NOTES}/{name}"), bytes).await
     }
 
     pub(crate) async fn put_named(
@@ -347,38 +357,34 @@ fn local(url: &str) -> Option<PathBuf> {
     std::path::absolute(path).ok()
 }
 
-/// Takes region, endpoint and credentials from the environment.
-fn s3(url: &str) -> AmazonS3Builder {
-    // Another part of the program may have installed it already.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
-    if rustls_native_certs::load_native_certs().certs.is_empty() {
-        // The container image has no certificates of its own.
-        for root in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
-            if let Ok(root) = Certificate::from_der(root) {
-                options = options.with_root_certificate(root);
+/// A repository for a process that runs for long. It is opened again when the files with the
+/// settings of S3 have changed.
+#[derive(Debug)]
+pub struct ReloadingBackupRepository {
+    url: String,
+    /// With the checksum of the settings with which it was opened.
+    opened: Option<(String, BackupRepository)>,
+}
+
+impl ReloadingBackupRepository {
+    /// `url` as for [`BackupRepository::create`].
+    pub fn new(url: &str) -> Self {
+        Self {
+            url: url.to_owned(),
+            opened: None,
+        }
+    }
+
+    /// The repository with the current credentials and authorities.
+    pub fn current(&mut self) -> Result<BackupRepository, BackupError> {
+        let settings = S3Settings::read()?.checksum();
+        match &self.opened {
+            Some((known, repository)) if *known == settings => Ok(repository.clone()),
+            _ => {
+                let repository = BackupRepository::create(&self.url)?;
+                self.opened = Some((settings, repository.clone()));
+                Ok(repository)
             }
         }
     }
-    let retry = RetryConfig {
-        retry_timeout: RETRY_TIMEOUT,
-        ..RetryConfig::default()
-    };
-    let mut builder = AmazonS3Builder::new()
-        .with_client_options(options)
-        .with_retry(retry);
-    for (name, value) in std::env::vars_os() {
-        let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
-            continue;
-        };
-        if name.starts_with("AWS_ENDPOINT") && value.starts_with("http://") {
-            builder = builder.with_allow_http(true);
-        }
-        if name.starts_with("AWS_")
-            && let Ok(key) = name.to_ascii_lowercase().parse()
-        {
-            builder = builder.with_config(key, value);
-        }
-    }
-    builder.with_url(url)
 }

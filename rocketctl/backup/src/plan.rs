@@ -91,20 +91,23 @@ pub struct RestoreCandidate {
     pub began: i64,
     /// The end of its log.
     pub end: u64,
+    /// The version of its file of users. A slave copies this file some seconds after the log, in
+    /// which a cluster with new Secrets cannot decrypt them.
+    pub users_version: i64,
     /// The time of its offsets.
     pub time: i64,
 }
 
 /// Chooses between the backups of all brokers of a group: the one with most of the log, and then
-/// with the newest offsets. Positions in the log mean the same in all of them, except for a broker
-/// that is gone since the group began with another log.
+/// with the newest users and offsets. Positions in the log mean the same in all of them, except for
+/// a broker that is gone since the group began with another log.
 pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
     let began = candidates.iter().map(|one| one.began).max()?;
     candidates
         .iter()
         .enumerate()
         .filter(|(_, one)| one.began == began || one.time >= began)
-        .max_by_key(|(_, one)| (one.end, one.time))
+        .max_by_key(|(_, one)| (one.end, one.users_version, one.time))
         .map(|(at, _)| at)
 }
 
@@ -226,7 +229,17 @@ mod tests {
 
     #[test]
     fn the_longest_log_of_a_group_wins_unless_the_group_has_begun_again_since() {
-        let of = |began, end, time| RestoreCandidate { began, end, time };
+        let of = |began, end, time| RestoreCandidate {
+            began,
+            end,
+            time,
+            users_version: 0,
+        };
+        let master = RestoreCandidate {
+            users_version: 1,
+            ..of(0, 7, 3)
+        };
+        assert_eq!(most_complete(&[master, of(0, 7, 4)]), Some(0));
         assert_eq!(most_complete(&[]), None);
         assert_eq!(
             most_complete(&[of(0, 5, 9), of(0, 7, 3), of(0, 7, 4)]),

@@ -18,6 +18,7 @@ const METADATA_FILES: [(&str, &str); 2] = [
     ("config/topics.json", "topicConfigTable"),
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
+const USERS_FILE: &str = "config/users.json";
 
 /// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its
 /// place.
@@ -131,6 +132,14 @@ async fn find(
     Ok((state.clone(), state))
 }
 
+/// The backup whose log a restore would write.
+pub async fn log_manifest(
+    from: &BackupRepository,
+    point: &RestorePoint,
+) -> Result<BackupManifest, BackupError> {
+    Ok(find(from, point).await?.1)
+}
+
 /// Compares the start of the oldest segment that two backups have. `None` if there is none or it
 /// cannot be read: damage in one member's backup must not keep another from being restored.
 async fn logs_differ(
@@ -152,6 +161,23 @@ async fn logs_differ(
     Some(a != b)
 }
 
+/// The version of the users in a backup; 0 if it has none, or if their file is damaged.
+async fn users_version(
+    from: &BackupRepository,
+    state: &BackupManifest,
+) -> Result<i64, BackupError> {
+    let Some((name, object)) = plan::file_name(state, USERS_FILE).zip(state.files.get(USERS_FILE))
+    else {
+        return Ok(0);
+    };
+    let bytes = match from.read(&name, object).await {
+        Err(BackupError::Damaged { .. }) => return Ok(0),
+        read => read?,
+    };
+    let table: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    Ok(table["dataVersion"]["counter"].as_i64().unwrap_or(0))
+}
+
 /// Chooses between the backups of all brokers of one group ([`plan::most_complete`]).
 pub async fn most_complete(
     members: impl IntoIterator<Item = BackupRepository>,
@@ -165,18 +191,13 @@ pub async fn most_complete(
                 candidates.push(plan::RestoreCandidate {
                     began: log.began,
                     end: log.end,
+                    users_version: users_version(&member, &state).await?,
                     time: state.time,
                 });
                 found.push((member, log));
             }
             // A broker that came later, or was not asked for this backup.
-            Err(
-                error @ (BackupError::None { .. }
-                | BackupError::TooOld { .. }
-                | BackupError::NoName { .. }),
-            ) => {
-                unfit = Some(error);
-            }
+            Err(error) if error.is_absence() => unfit = Some(error),
             Err(error) => return Err(error),
         }
     }

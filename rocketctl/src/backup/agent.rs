@@ -1,11 +1,13 @@
 //! `backup create --every`: makes backups until it is stopped. Over HTTP it has metrics, and takes
-//! requests for backups with a name.
+//! requests for backups with a name. It also runs the restore drills, and tells an empty member of
+//! the group whether this one has data.
 //!
 //! It runs beside a broker, so it never fails because of the object store, and a request never
 //! waits for a backup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,9 +16,10 @@ use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode, Uri};
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use backup::{BackupError, BackupRepository, BackupSourceStore, NamedBackup};
+use backup::{BackupError, BackupSourceStore, NamedBackup, ReloadingBackupRepository};
+use operator_core::backups::BackupAgentReport;
 use parking_lot::Mutex;
 use remoting::listen;
 use remoting::metrics::{MetricLabels, MetricsPage};
@@ -27,7 +30,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tower_service::Service as _;
 
-use super::{BackupCreateArgs, before, now_ms, report};
+use super::drill::RestoreDrillSchedule;
+use super::{BackupCreateArgs, before, now_ms, pod, report};
 use crate::output::time;
 
 /// With `--keep`, old backups are deleted in this interval.
@@ -79,11 +83,9 @@ pub(crate) struct NamedBackupResponse {
     pub(crate) error: Option<String>,
 }
 
-impl NamedBackupResponse {
-    fn json(&self) -> impl IntoResponse + use<> {
-        let text = serde_json::to_string(self).unwrap_or_default();
-        ([(CONTENT_TYPE, "application/json")], text)
-    }
+fn json(value: &impl Serialize) -> Response {
+    let text = serde_json::to_string(value).unwrap_or_default();
+    ([(CONTENT_TYPE, "application/json")], text).into_response()
 }
 
 /// What is known since the start of this process.
@@ -153,6 +155,9 @@ struct BackupAgentState {
     secret: Option<SigningKey>,
     /// Somebody asks for a backup now.
     asked: Notify,
+    /// The broker's store.
+    store: PathBuf,
+    drills: Option<RestoreDrillSchedule>,
 }
 
 impl BackupAgentState {
@@ -249,26 +254,57 @@ impl BackupAgentState {
             "bytes saved since the start of the sidecar",
             known.uploaded,
         );
+        if let Some(drills) = &self.drills {
+            drills.add_metrics(&mut page, known.since);
+        }
         page.text()
+    }
+
+    fn report(&self) -> BackupAgentReport {
+        BackupAgentReport {
+            overdue: self.status.lock().overdue(now_ms()),
+            drill: self.drills.as_ref().and_then(RestoreDrillSchedule::last),
+            restored_at: pod::restored_at(&self.store),
+        }
+    }
+
+    /// The response to `GET /stores/NAMESPACE/POD`: whether this broker has data.
+    fn has_data(&self, namespace: &str, name: &str) -> Response {
+        let directory = format!("/{namespace}/{name}");
+        if !self.status.lock().url.ends_with(&directory) {
+            return StatusCode::NOT_FOUND.into_response();
+        }
+        match pod::has_data(&self.store) {
+            Ok(has_data) => json(&has_data),
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        }
     }
 }
 
 /// The metrics of a sidecar that has just started.
 pub(super) fn metrics() -> String {
-    BackupAgentState::default().metrics()
+    let state = BackupAgentState {
+        drills: Some(RestoreDrillSchedule::default()),
+        ..BackupAgentState::default()
+    };
+    state.metrics()
 }
 
 /// Makes backups until the process gets a signal to stop.
-pub(super) async fn run(
-    args: &BackupCreateArgs,
-    to: BackupRepository,
-    every: Duration,
-) -> Result<()> {
+pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> {
+    let mut to = ReloadingBackupRepository::new(&args.to);
+    // The end of a sidecar would make its broker's pod unready.
+    if !args.sidecar {
+        to.current()?;
+    }
     // The first process of a container ignores signals that it does not handle.
     let mut stop = signal(SignalKind::terminate()).context("no signals")?;
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
     let shared = Arc::new(BackupAgentState {
         secret: secret.map(|text| SigningKey::new(&text)),
+        store: args.store.clone(),
+        drills: (args.drill_every.zip(args.drill_dir.clone()))
+            .map(|(every, directory)| RestoreDrillSchedule::new(every, directory)),
         ..BackupAgentState::default()
     });
     {
@@ -286,10 +322,10 @@ pub(super) async fn run(
         pruned: None,
         shared: shared.clone(),
     };
-    let mut pause = INITIAL_BACKOFF;
-    loop {
-        let began = Instant::now();
-        let rest = async {
+    let backups = async {
+        let mut pause = INITIAL_BACKOFF;
+        loop {
+            let began = Instant::now();
             // A new broker creates it soon.
             let is_well = args.store.exists() && agent.run_once().await;
             let rest = if is_well {
@@ -302,11 +338,16 @@ pub(super) async fn run(
                 () = tokio::time::sleep(shared.next_delay(rest)) => {}
                 () = shared.asked.notified() => {}
             }
-        };
-        tokio::select! {
-            () = rest => {}
-            _ = stop.recv() => break,
         }
+    };
+    let drills = async {
+        if let Some(drills) = &shared.drills {
+            drills.run(&args.to, every).await;
+        }
+    };
+    tokio::select! {
+        _ = futures::future::join(backups, drills) => {}
+        _ = stop.recv() => {}
     }
     if args.sidecar && !shared.status.lock().failed {
         let in_use = args.store.join(ABORT_FILE);
@@ -328,7 +369,7 @@ pub(super) async fn run(
 
 struct BackupAgent {
     source: BackupSourceStore,
-    to: BackupRepository,
+    to: ReloadingBackupRepository,
     keep: Option<Duration>,
     pruned: Option<Instant>,
     shared: Arc<BackupAgentState>,
@@ -359,8 +400,12 @@ impl BackupAgent {
 
     async fn prune(&mut self) -> Result<(), BackupError> {
         let is_due = self.pruned.is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL);
-        if let Some(keep) = self.keep.filter(|_| is_due) {
-            self.source.prune(&self.to, before(keep), now_ms()).await?;
+        // A drill reads a backup that may not be the newest one any more.
+        let is_read = (self.shared.drills.as_ref()).is_some_and(RestoreDrillSchedule::is_running);
+        if let Some(keep) = self.keep.filter(|_| is_due && !is_read) {
+            self.source
+                .prune(&self.to.current()?, before(keep), now_ms())
+                .await?;
             self.pruned = Some(Instant::now());
         }
         Ok(())
@@ -368,8 +413,8 @@ impl BackupAgent {
 
     /// Makes a backup and gives it the names that were asked for before.
     async fn back_up(&mut self) -> Result<(), BackupError> {
-        let (to, began) = (&self.to, now_ms());
         self.shared.status.lock().began = Some(Instant::now());
+        let (to, began) = (&self.to.current()?, now_ms());
         let asked = self.shared.pending_requests();
         let created = self.source.back_up(to, began).await?;
         let failed_before = {
@@ -423,22 +468,20 @@ fn serve(address: SocketAddr, shared: Arc<BackupAgentState>) -> Result<()> {
             return StatusCode::UNAUTHORIZED.into_response();
         }
         match shared.request_backup(&name, wish) {
-            Some(progress) => progress.json().into_response(),
+            Some(progress) => json(&progress),
             None => StatusCode::TOO_MANY_REQUESTS.into_response(),
         }
     };
-    let state = async |State(shared): State<Arc<BackupAgentState>>| {
-        let error = shared.status.lock().overdue(now_ms());
-        NamedBackupResponse {
-            backup: None,
-            error,
-        }
-        .json()
+    let state = async |State(shared): State<Arc<BackupAgentState>>| json(&shared.report());
+    let store = async |State(shared): State<Arc<BackupAgentState>>,
+                       Path((namespace, pod)): Path<(String, String)>| {
+        shared.has_data(&namespace, &pod)
     };
     let app = Router::new()
         .route("/metrics", get(metrics))
         .route("/backups", get(state))
         .route("/backups/{name}", put(ask))
+        .route("/stores/{namespace}/{pod}", get(store))
         .with_state(shared);
     // No request has a body that is read.
     let respond = move |request, _| app.clone().call(request);

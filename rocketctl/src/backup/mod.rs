@@ -1,6 +1,7 @@
 //! The commands of `backup`.
 
 mod agent;
+mod drill;
 mod pod;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -28,6 +29,8 @@ pub(crate) enum BackupCommand {
     Verify(BackupVerifyArgs),
     /// Restore a broker's store into an empty directory
     Restore(BackupRestoreArgs),
+    /// Restore the newest backup for a test: start a broker with it, and read from all queues
+    Drill(drill::RestoreDrillArgs),
     /// Delete old backups
     Prune(BackupPruneArgs),
     /// Fill the empty volume of a new cluster's broker from the backups of another cluster
@@ -61,6 +64,12 @@ pub(crate) struct BackupCreateArgs {
     /// When this process is told to stop, wait for the end of the broker and make a last backup
     #[arg(long = "last", requires = "every", hide = true)]
     sidecar: bool,
+    /// Do what `backup drill` does in this interval, for example 1d
+    #[arg(long, value_name = "DURATION", value_parser = duration, requires_all = ["every", "drill_dir"])]
+    drill_every: Option<Duration>,
+    /// A directory with room for the restored store of a drill
+    #[arg(long, value_name = "DIR", requires = "drill_every")]
+    drill_dir: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
@@ -138,6 +147,7 @@ pub fn backup_metrics() -> String {
 }
 
 pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
+    crate::servers::exit_with_supervisor()?;
     match command {
         BackupCommand::Create(args) => create(args).await,
         BackupCommand::List(args) => {
@@ -219,15 +229,16 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             );
             Ok(())
         }
+        BackupCommand::Drill(args) => drill::run(args).await,
         BackupCommand::RestorePod(args) => pod::restore(args).await,
     }
 }
 
 async fn create(args: &BackupCreateArgs) -> Result<()> {
-    let to = BackupRepository::create(&args.to)?;
     if let Some(every) = args.every {
-        return agent::run(args, to, every).await;
+        return agent::run(args, every).await;
     }
+    let to = BackupRepository::create(&args.to)?;
     if let Some(name) = &args.name
         && let Some(other) = to.named(name).await?
     {

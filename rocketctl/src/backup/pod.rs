@@ -1,18 +1,32 @@
-//! `backup restore-pod`: the operator runs it in each new broker's pod before the broker starts.
+//! `backup restore-pod`: the operator runs it in each broker's pod before the broker starts.
+//!
+//! Invariant: a broker begins empty only on evidence, which is an answer of the object store or of
+//! another member. Whatever does not answer keeps it from starting.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow};
-use backup::{BackupRepository, most_complete};
+use anyhow::{Context as _, Result, bail, ensure};
+use backup::{BackupError, BackupRepository, RestorePoint, most_complete};
 use clap::Args;
+use futures::future::join_all;
 use jiff::Timestamp;
-use operator_core::build::GROUPS_KEY;
+use operator_core::build::{BACKUP_PORT, GROUPS_KEY, MEMBERS_KEY};
 use operator_core::names;
+use operator_executor::backup_agent;
 
-use super::{at, point, size};
+use super::{at, now_ms, point, size};
 use crate::output::time;
+
+/// How long the other members of the group are waited for. Then the container fails, so that the
+/// status of the cluster shows the reason, and Kubernetes starts it again.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The file with the time of the restore has the name of the store, with this extension.
+const RESTORED_EXTENSION: &str = "restored";
 
 #[derive(Args, Debug)]
 pub(crate) struct RestorePodArgs {
@@ -41,55 +55,122 @@ pub(crate) struct RestorePodArgs {
     /// Restore the backup with this name
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// The backups are those of this very cluster, which is in this namespace. Restore at any time,
+    /// but only if no member of the group has data; without a backup, begin empty
+    #[arg(long, value_name = "NAMESPACE", requires = "unless")]
+    when_empty: Option<String>,
+    /// The sidecars of the other members, by ordinal (default: their names in Kubernetes)
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    members: Vec<String>,
+}
+
+impl RestorePodArgs {
+    /// The numbers in a file of the operator's ConfigMap; none if there is no such file.
+    fn numbers(&self, key: &str) -> Result<Vec<i32>> {
+        let file = self.unless.as_ref().map(|file| file.with_file_name(key));
+        let Some(file) = file.filter(|file| file.exists()) else {
+            return Ok(Vec::new());
+        };
+        let unreadable = || format!("cannot read {}", file.display());
+        let text = fs::read_to_string(&file).with_context(unreadable)?;
+        let numbers = text.trim().split(',').map(str::parse);
+        numbers.collect::<Result<_, _>>().with_context(unreadable)
+    }
+
+    /// Asks the other members of a group once.
+    async fn other_members(&self, namespace: &str, group: i32) -> Result<GroupDataState> {
+        let sizes = self.numbers(MEMBERS_KEY)?;
+        let size = sizes.get(usize::try_from(group)?);
+        let size =
+            *size.context("the operator has not said yet how many members this group has")?;
+        let asked = (1..size)
+            .zip(0..)
+            .map(async |(ordinal, index): (i32, usize)| {
+                let pod = names::broker_pod(&self.cluster, group, ordinal);
+                let host = names::broker_pod_host(&self.cluster, namespace, group, ordinal);
+                let given = self.members.get(index).cloned();
+                let agent = given.unwrap_or_else(|| format!("{host}:{BACKUP_PORT}"));
+                match backup_agent::has_data(&agent, namespace, &pod).await {
+                    Ok(true) => GroupDataState::Present(pod),
+                    Ok(false) => GroupDataState::Absent,
+                    Err(error) => GroupDataState::Unknown(format!(
+                        "{pod} may have newer messages than the backup, but {error}"
+                    )),
+                }
+            });
+        Ok(join_all(asked)
+            .await
+            .into_iter()
+            .max()
+            .unwrap_or(GroupDataState::Absent))
+    }
+}
+
+/// What the other members of a group have. A later variant outweighs an earlier one.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum GroupDataState {
+    Absent,
+    /// With the reason.
+    Unknown(String),
+    /// With the pod that has data.
+    Present(String),
 }
 
 /// Restores the store of the first broker of a group, whose slaves copy everything from it, or of
 /// each member of a dledger group. An existing store stays as it is.
+///
+/// With `--when-empty`, only the first member of a dledger group is restored, too. So the others
+/// always run and can be asked, and only one member decides.
 pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
         return Ok(());
     }
-    if args.unless.as_ref().is_some_and(|file| file.exists()) {
+    let has_begun = args.unless.as_ref().is_some_and(|file| file.exists());
+    if has_begun && args.when_empty.is_none() {
         say!("the cluster has begun already, so nothing is restored");
         return Ok(());
     }
     let (group, ordinal) =
         broker(&args.pod).with_context(|| format!("{} is no pod of a broker", args.pod))?;
-    if ordinal != 0 && !args.dledger {
+    if ordinal != 0 && (!args.dledger || args.when_empty.is_some()) {
         say!("{} copies everything from its master", args.pod);
         return Ok(());
     }
-    let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
     let point = point(args.at, args.name.as_ref());
-    let found = async |group| {
-        let members = group_backups(&directories, &args.cluster, group).map_err(|there| {
-            anyhow!(
-                "{} contains no backup of a cluster {}; it has those of {there}",
-                args.from,
-                args.cluster
-            )
-        })?;
-        Ok::<_, anyhow::Error>(most_complete(members, &point).await?)
-    };
-    let own = found(group).await?;
-    // No group begins before all of them can. Otherwise the user would have to delete what some of
-    // them have.
-    for other in (0..groups(args.unless.as_deref())?).filter(|other| *other != group) {
-        let why = || {
-            format!(
-                "no group begins, because broker group {other} cannot be restored; if the old cluster got it later, set broker.groups to {other}"
-            )
+    let (mut chosen, asked) = (None, Instant::now());
+    let from = loop {
+        // The members come first, so that a group with data does not depend on the object store.
+        let others = match &args.when_empty {
+            Some(namespace) => args.other_members(namespace, group).await?,
+            None => GroupDataState::Absent,
         };
-        found(other).await.with_context(why)?;
-    }
-    let Some(from) = own else {
-        say!(
-            "{} had no broker group {group}, so this one begins empty",
-            args.cluster
-        );
-        return Ok(());
+        if let GroupDataState::Present(pod) = &others {
+            say!("{pod} has data, so nothing is restored");
+            return Ok(());
+        }
+        if chosen.is_none() {
+            chosen = choose_backup(args, group, &point, has_begun).await?;
+        }
+        match (&chosen, others) {
+            (None, _) => {
+                say!(
+                    "{} has no backup of broker group {group}, so this one begins empty",
+                    args.cluster
+                );
+                return Ok(());
+            }
+            (_, GroupDataState::Unknown(why)) if asked.elapsed() > MEMBERS_TIMEOUT => {
+                bail!("nothing is restored until all members of the group run: {why}")
+            }
+            (_, GroupDataState::Unknown(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+            (Some(from), _) => break from.clone(),
+        }
     };
+    // This comes first, so that no restored store is without it.
+    let note = args.to.with_extension(RESTORED_EXTENSION);
+    crate::state::replace(&note, now_ms().to_string().as_bytes())
+        .with_context(|| format!("cannot write {}", note.display()))?;
     let member = args.dledger.then(|| names::member_id(ordinal));
     let restored = backup::restore(&from, &args.to, point, member.as_deref()).await?;
     say!(
@@ -100,14 +181,100 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
     Ok(())
 }
 
-/// The number of groups in the file beside this one, or 0 if there is none.
-fn groups(unless: Option<&Path>) -> Result<i32> {
-    let file = unless.map(|file| file.with_file_name(GROUPS_KEY));
-    let Some(file) = file.filter(|file| file.exists()) else {
-        return Ok(0);
+/// The backup of a group, if it has one. Until the cluster has begun, it fails unless the backups
+/// of all groups can be restored and the cluster has a group for each. Otherwise the user would
+/// have to delete what some groups have, or would miss messages without noticing.
+async fn choose_backup(
+    args: &RestorePodArgs,
+    group: i32,
+    point: &RestorePoint,
+    has_begun: bool,
+) -> Result<Option<BackupRepository>> {
+    let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
+    let saved = match group_backups(&directories, &args.cluster) {
+        Ok(saved) => saved,
+        Err(_) if args.when_empty.is_some() => return Ok(None),
+        Err(there) => bail!(
+            "{} contains no backup of a cluster {}; it has those of {there}",
+            args.from,
+            args.cluster
+        ),
     };
-    let number = fs::read_to_string(&file).map(|text| text.trim().parse());
-    Ok(number.with_context(|| format!("cannot read {}", file.display()))??)
+    let find = async |group: i32| {
+        let members = saved.get(&group).cloned().unwrap_or_default();
+        match args.when_empty {
+            Some(_) => backup_with_log(members, point).await,
+            None => most_complete(members, point).await,
+        }
+    };
+    let own = find(group).await?;
+    let Some(&groups) = args.numbers(GROUPS_KEY)?.first().filter(|_| !has_begun) else {
+        return Ok(own);
+    };
+    for other in (0..groups).filter(|other| *other != group) {
+        find(other).await.with_context(|| {
+            format!("no group begins, because broker group {other} cannot be restored; if the old cluster got it later, set broker.groups to {other}")
+        })?;
+    }
+    for (surplus, members) in saved.range(groups..).rev() {
+        ensure!(
+            backup_with_log(members.clone(), point).await?.is_none(),
+            "no group begins, because the backups have broker group {surplus}, and this cluster has only {groups} groups: set broker.groups to {}. If that group was removed on purpose, you can instead move {}/{}-* away",
+            surplus + 1,
+            args.from,
+            names::broker_group(&args.cluster, *surplus)
+        );
+    }
+    Ok(own)
+}
+
+/// The best backup of these members, if there is one with anything in its log. On the first day,
+/// members save their empty stores before the first one has started.
+async fn backup_with_log(
+    members: Vec<BackupRepository>,
+    point: &RestorePoint,
+) -> Result<Option<BackupRepository>, BackupError> {
+    let best = match most_complete(members, point).await {
+        Ok(Some(best)) => best,
+        Err(error) if !error.is_absence() => return Err(error),
+        Ok(None) | Err(_) => return Ok(None),
+    };
+    let is_empty = backup::log_manifest(&best, point).await?.log.is_empty();
+    Ok((!is_empty).then_some(best))
+}
+
+/// When this store was filled from a backup, in milliseconds since 1970.
+pub(super) fn restored_at(store: &Path) -> Option<i64> {
+    let text = fs::read_to_string(store.with_extension(RESTORED_EXTENSION));
+    text.ok()?.parse().ok()
+}
+
+/// Whether anything is in the log of a store, synced or not. A file that a broker has only
+/// prepared begins with zeros.
+pub(super) fn has_data(store: &Path) -> io::Result<bool> {
+    let children = |directory: &Path, is_wanted: fn(&str) -> bool| -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            paths.extend(is_wanted(&entry.file_name().to_string_lossy()).then(|| entry.path()));
+        }
+        Ok(paths)
+    };
+    if !store.try_exists()? {
+        return Ok(false);
+    }
+    for log in children(store, |name| {
+        name == "commitlog" || name.starts_with("dledger-")
+    })? {
+        for file in children(&log, |name| name.parse::<u64>().is_ok())? {
+            let mut head = Vec::new();
+            File::open(file)?.take(8).read_to_end(&mut head)?;
+            if head.iter().any(|byte| *byte != 0) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// The number of a broker's group, and its own one in the group.
@@ -116,16 +283,14 @@ fn broker(pod: &str) -> Option<(i32, i32)> {
     Some((names::group_of(pod)?, ordinal))
 }
 
-/// Finds the backups of all brokers of a group, by the names of their pods. There are none if the
-/// cluster did not have this group. If there is no such cluster, the error names those that are
-/// there.
+/// Finds the backups of the brokers of each group, by the names of their pods. If there is no such
+/// cluster, the error names those that are there.
 fn group_backups<T: Clone>(
     directories: &BTreeMap<String, T>,
     cluster: &str,
-    group: i32,
-) -> Result<Vec<T>, String> {
+) -> Result<BTreeMap<i32, Vec<T>>, String> {
     let mut clusters = BTreeSet::new();
-    let mut members = Vec::new();
+    let mut groups = BTreeMap::<i32, Vec<T>>::new();
     for (pod, directory) in directories {
         let Some((of_group, ordinal)) = broker(pod) else {
             continue;
@@ -133,12 +298,12 @@ fn group_backups<T: Clone>(
         let suffix = names::broker_pod("", of_group, ordinal);
         let owner = pod.strip_suffix(&suffix).unwrap_or_default();
         clusters.insert(owner);
-        if owner == cluster && of_group == group {
-            members.push(directory.clone());
+        if owner == cluster {
+            groups.entry(of_group).or_default().push(directory.clone());
         }
     }
     match clusters.contains(cluster) {
-        true => Ok(members),
+        true => Ok(groups),
         false if clusters.is_empty() => Err("none".to_owned()),
         false => Err(clusters.into_iter().collect::<Vec<_>>().join(", ")),
     }
@@ -174,6 +339,8 @@ mod tests {
             dledger,
             at: None,
             name: None,
+            when_empty: None,
+            members: Vec::new(),
         };
         saved(&at("plain"), "commitlog/x", &at("saved/old-broker-0-0")).await;
         // This broker has begun with an upload only.
@@ -218,14 +385,17 @@ mod tests {
         ];
         let directories = pods.map(|pod| (pod.to_owned(), pod));
         let directories = BTreeMap::from(directories);
-        let of = |cluster, group| group_backups(&directories, cluster, group);
+        let of = |cluster, group| {
+            let groups = group_backups(&directories, cluster);
+            groups.map(|mut groups| groups.remove(&group).unwrap_or_default())
+        };
         assert_eq!(of("shop", 0).unwrap(), &pods[..2]);
         assert_eq!(of("shop", 10).unwrap(), ["shop-broker-10-0"]);
         assert_eq!(of("a-broker-0", 1).unwrap(), ["a-broker-0-broker-1-0"]);
         assert!(of("shop", 1).unwrap().is_empty());
         assert_eq!(of("demo", 0).unwrap_err(), "a-broker-0, shop");
         assert_eq!(
-            group_backups::<()>(&BTreeMap::new(), "a", 0).unwrap_err(),
+            group_backups::<()>(&BTreeMap::new(), "a").unwrap_err(),
             "none"
         );
     }

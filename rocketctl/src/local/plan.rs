@@ -1,6 +1,8 @@
 //! Turns Kubernetes objects into pods with programs, arguments, environment, files and directories,
 //! and a hosts file that replaces the cluster's DNS. No I/O.
 
+mod backup;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -13,11 +15,12 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use operator_core::build::{
-    CONTROLLER_ADDRESSES, CONTROLLER_PEERS, DesiredKubeObjects, ENABLE_CONTROLLER_MODE,
-    LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
+    BACKUP, CONTROLLER_ADDRESSES, CONTROLLER_PEERS, DesiredKubeObjects, ENABLE_CONTROLLER_MODE,
+    LABEL_COMPONENT, RESTORE, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
 };
 use operator_core::validate::{PasswordRotation, ValidatedTlsSpec};
 
+pub(crate) use self::backup::LocalContainer;
 use crate::state::ConfiguredBrokerRole;
 use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LocalPodAddresses, LoopbackNetwork};
 use crate::state::secrets::{self, KubeSecretsByName};
@@ -78,6 +81,10 @@ pub(crate) struct LocalPod {
     pub(crate) enforces_users: bool,
     /// As whom its broker signs its requests.
     pub(crate) signs: Option<PasswordRotation>,
+    /// Runs to its end before the broker starts.
+    pub(crate) restore: Option<LocalContainer>,
+    /// Runs beside the broker.
+    pub(crate) backup: Option<LocalContainer>,
 }
 
 impl LocalPod {
@@ -95,6 +102,7 @@ impl LocalPod {
     fn static_part(&self) -> Self {
         let mut pod = self.clone();
         pod.members.clear();
+        pod.restore = None;
         pod.env.remove(&environment_name(PEERS));
         for text in pod.files.values_mut() {
             *text = text
@@ -213,18 +221,15 @@ fn pod_spec<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a PodSpec> {
 
 fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
-    if spec
-        .init_containers
-        .as_ref()
-        .is_some_and(|all| !all.is_empty())
-    {
+    if (spec.init_containers.iter().flatten()).any(|c| !backup::is_ours(c, RESTORE)) {
         bail!(
-            "{} has an init container, which exists only in Kubernetes; fill its store with `rocketctl backup restore`",
+            "{} has an init container, which exists only in Kubernetes",
             pod.name
         );
     }
     match spec.containers.as_slice() {
         [one] => Ok(one),
+        [one, sidecar] if backup::is_ours(sidecar, BACKUP) => Ok(one),
         many => bail!(
             "{} has {} containers; a local process can replace only one",
             pod.name,
@@ -436,7 +441,17 @@ fn make_pod(
     let duty = (config.as_ref())
         .filter(|_| pod.program == ServerKind::Broker)
         .map(configured_role);
+    let containers = backup::LocalContainerPlanner {
+        pod,
+        placed,
+        objects,
+        secrets,
+        addresses,
+        directory,
+    };
     Ok(LocalPod {
+        restore: containers.plan(RESTORE)?,
+        backup: containers.plan(BACKUP)?,
         name: pod.name.clone(),
         program: pod.program,
         duty,

@@ -1,22 +1,24 @@
 //! Runs one pod, as the kubelet does: starts its process, probes it, restarts it after a crash with
 //! growing pauses, and stops it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use futures::future::OptionFuture;
 use operator_executor::http::{self, HttpError};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::plan::LocalPod;
+use super::plan::{LocalContainer, LocalPod};
 use super::status_store::LocalClusterStateStore;
 use crate::state::{LocalPodPhase, SUPERVISED};
 
@@ -60,8 +62,18 @@ pub(crate) async fn supervise(
             break;
         };
         let started = Instant::now();
-        let reason = match start(&pod) {
-            Ok(mut child) => {
+        let launched = tokio::select! {
+            biased;
+            launched = start(&pod) => launched,
+            () = wait_for_desired_change(revision, &mut desired) => {
+                if desired.has_changed().is_err() {
+                    break;
+                }
+                continue;
+            }
+        };
+        let reason = match launched {
+            Ok((mut child, mut sidecar)) => {
                 status_store.update(&name, |p| {
                     p.phase = LocalPodPhase::Starting;
                     p.live = false;
@@ -73,15 +85,33 @@ pub(crate) async fn supervise(
                     p.duty = pod.duty;
                     p.address = pod.address.to_string();
                 });
-                match monitor(&mut child, &pod, revision, &mut desired, &status_store).await {
-                    Some(status) => describe(status, &pod.log),
-                    None => {
-                        status_store.update(&name, |p| p.phase = LocalPodPhase::Stopping);
-                        stop(&mut child, pod.grace, &mut desired).await;
-                        pause = INITIAL_BACKOFF;
-                        continue;
+                let crash = tokio::select! {
+                    ended = monitor(&mut child, &pod, revision, &mut desired, &status_store) => {
+                        ended.map(|status| describe(status, &pod.log))
                     }
+                    Some(ended) = OptionFuture::from(sidecar.as_mut().map(Child::wait)) => {
+                        let how = describe(ended.unwrap_or_default(), &sidecar_log(&pod));
+                        Some(format!("its sidecar for backups: {how}"))
+                    }
+                };
+                if crash.is_none() {
+                    status_store.update(&name, |p| p.phase = LocalPodPhase::Stopping);
                 }
+                stop(&mut child, pod.grace, &mut desired).await;
+                // A sidecar that is stopped makes a last backup, but only after an orderly end.
+                if let Some(sidecar) = sidecar.as_mut() {
+                    let grace = if crash.is_none() {
+                        pod.grace
+                    } else {
+                        Duration::ZERO
+                    };
+                    stop(sidecar, grace, &mut desired).await;
+                }
+                let Some(reason) = crash else {
+                    pause = INITIAL_BACKOFF;
+                    continue;
+                };
+                reason
             }
             Err(e) => format!("{e:#}"),
         };
@@ -120,24 +150,50 @@ fn now_ms() -> i64 {
         .unwrap_or(0)
 }
 
-fn start(pod: &LocalPod) -> Result<Child> {
-    for directory in &pod.directories {
+/// Restores the store if the pod asks for that, and starts the server and its sidecar.
+async fn start(pod: &LocalPod) -> Result<(Child, Option<Child>)> {
+    let run = |container: &LocalContainer, log: &Path| {
+        create(&container.directories, &container.files)?;
+        spawn(&container.args, &container.env, log)
+    };
+    create(&pod.directories, &pod.files)?;
+    if let Some(restore) = &pod.restore {
+        let status = run(restore, &pod.log)?.wait().await?;
+        ensure!(status.success(), "{}", describe(status, &pod.log));
+    }
+    let args = [&[pod.program.command().to_owned()], &pod.args[..]].concat();
+    let server = spawn(&args, &pod.env, &pod.log)?;
+    let sidecar = (pod.backup.as_ref()).map(|backup| run(backup, &sidecar_log(pod)));
+    Ok((server, sidecar.transpose()?))
+}
+
+fn sidecar_log(pod: &LocalPod) -> PathBuf {
+    pod.log.with_extension("backup.log")
+}
+
+fn create(directories: &[PathBuf], files: &BTreeMap<PathBuf, String>) -> Result<()> {
+    for directory in directories {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
-    for (path, text) in &pod.files {
+    for (path, text) in files {
         crate::state::replace(path, text.as_bytes())
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    if fs::metadata(&pod.log).is_ok_and(|m| m.len() > MAX_LOG) {
-        fs::rename(&pod.log, pod.log.with_extension("log.1"))
-            .with_context(|| format!("cannot put {} aside", pod.log.display()))?;
+    Ok(())
+}
+
+/// Starts this program with other arguments.
+fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<Child> {
+    if fs::metadata(log).is_ok_and(|m| m.len() > MAX_LOG) {
+        fs::rename(log, log.with_extension("log.1"))
+            .with_context(|| format!("cannot put {} aside", log.display()))?;
     }
     let log = File::options()
         .create(true)
         .append(true)
-        .open(&pod.log)
-        .with_context(|| format!("cannot open {}", pod.log.display()))?;
+        .open(log)
+        .with_context(|| format!("cannot open {}", log.display()))?;
     let mut command =
         Command::new(std::env::current_exe().context("cannot find this program's own file")?);
     // Settings in the user's shell must not reach the pods.
@@ -148,11 +204,10 @@ fn start(pod: &LocalPod) -> Result<Child> {
             && !config::system_properties::VARIABLES.contains(&&*key)
     });
     command
-        .arg(pod.program.command())
-        .args(&pod.args)
+        .args(args)
         .env_clear()
         .envs(inherited)
-        .envs(&pod.env)
+        .envs(env)
         .env(SUPERVISED, std::process::id().to_string())
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)

@@ -211,6 +211,12 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
             "spec.broker.scaleIn.lostBrokerGroups has no effect here: {why}"
         ));
     }
+    if cluster.broker.backup.is_some() || cluster.broker.restore.is_some() {
+        warnings.push(format!(
+            "S3 is not used here: s3://BUCKET stands for {}/BUCKET in the data directory",
+            crate::state::BUCKETS
+        ));
+    }
     let console = cluster.console.take();
     if console.as_ref().is_some_and(|c| c.ingress.is_some()) {
         let why = "browsers on this computer reach the console at its own address";

@@ -25,6 +25,8 @@ use self::secrets::LocalClusterCredentials;
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
 /// `mqshutdown` does not stop it.
 pub(crate) const SUPERVISED: &str = "ROCKETCTL_SUPERVISED";
+/// In the data directory: a directory for each bucket of S3. No namespace can have this name.
+pub(crate) const BUCKETS: &str = ".buckets";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalClustersRootDir(PathBuf);

@@ -195,7 +195,7 @@ impl LocalSecretStore<'_> {
     }
 }
 
-fn random() -> Result<[u8; security::RANDOM_BYTES]> {
+pub(crate) fn random() -> Result<[u8; security::RANDOM_BYTES]> {
     let mut bytes = [0; security::RANDOM_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| anyhow!("cannot make a password: {error}"))?;
     Ok(bytes)

@@ -128,6 +128,16 @@ groups:
       summary: "{{ or $labels.pod $labels.instance }} is not backed up"
       description: "A restore would lack all messages since the last backup."
       runbook: docs/monitoring.md#rocketmqbackupsfail
+  - alert: RocketMQRestoreDrillFails
+    expr: |
+      rocketmq_backup_drill_failed == 1
+      or time() - rocketmq_backup_drill_last_success_timestamp_seconds > 2 * rocketmq_backup_drill_interval_seconds + 3600
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: "The restore drill of {{ or $labels.pod $labels.instance }} fails"
+      description: "Its backup may be unusable."
+      runbook: docs/monitoring.md#rocketmqrestoredrillfails
 - name: rocketmq-security
   rules:
   - alert: RocketMQCertificateExpires

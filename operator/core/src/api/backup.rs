@@ -4,7 +4,9 @@
 #![expect(unreachable_pub)]
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Continuous backups to S3, by a sidecar of each broker.
@@ -27,14 +29,63 @@ pub struct BackupSpec {
     #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
     pub keep: Option<String>,
     /// A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-    /// AWS_REGION, AWS_ENDPOINT_URL. Default: the role of the pods' service account.
+    /// AWS_REGION, AWS_ENDPOINT_URL; and ca.crt for a server with a private CA. Changes need no
+    /// restart. Default: the role of the pods' service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
+    /// A broker group in which no member has data is restored from its newest backup. It begins
+    /// empty only if the object store answers that there is none. So the same file serves on the
+    /// first day and after a disaster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_when_empty: bool,
+    /// Restore drills: each sidecar restores its newest backup, starts a broker with it, and reads
+    /// from all queues; `drill: {}` is enough. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<RestoreDrillSpec>,
     /// Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
     /// large logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
+}
+
+/// Restore drills on a schedule.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[x_kube(
+    validation = Rule::new("has(self.volumeSize) || !has(self.storageClassName)").message("storageClassName needs volumeSize"),
+)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreDrillSpec {
+    /// Time between two drills. One that has failed is repeated after an hour at the latest.
+    #[serde(default = "default_drill_every")]
+    #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
+    pub every: String,
+    /// Size of an ephemeral volume of each broker's pod for the restored store. Default: the disk
+    /// of the node, of which a drill leaves 15 % free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(min = 1, max = 24),
+        regex(pattern = r"^[1-9][0-9]{0,14}(Ki|Mi|Gi|Ti|k|M|G|T)$")
+    )]
+    pub volume_size: Option<String>,
+    /// Storage class of this volume. Default: the cluster's default class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253))]
+    pub storage_class_name: Option<String>,
+}
+
+/// The last restore drills of all brokers.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreDrillStatus {
+    /// Whether all of them have succeeded.
+    pub succeeded: bool,
+    /// When the oldest of them ended.
+    pub time: Time,
+    /// How long the slowest of them took, from the first download to the last check.
+    pub duration_seconds: i64,
+    /// What they have found.
+    pub message: String,
 }
 
 /// The backup with which a new cluster begins.
@@ -85,6 +136,24 @@ pub struct RestoreSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
+}
+
+impl BackupSpec {
+    /// What `restoreWhenEmpty` restores: the newest backups of the cluster itself.
+    pub(crate) fn own_backups(&self) -> Option<RestoreSpec> {
+        self.restore_when_empty.then(|| RestoreSpec {
+            from: self.to.clone(),
+            cluster: None,
+            namespace: None,
+            at: None,
+            backup: None,
+            secret_name: self.secret_name.clone(),
+        })
+    }
+}
+
+fn default_drill_every() -> String {
+    "1d".to_owned()
 }
 
 fn default_every() -> String {

@@ -23,7 +23,7 @@ mod updates;
 use std::collections::BTreeMap;
 
 pub use access::{ExternalAccessSpec, ExternalAccessType, ExternalTrafficPolicy, IpFamilyPolicy};
-pub use backup::{BackupSpec, RestoreSpec};
+pub use backup::{BackupSpec, RestoreDrillSpec, RestoreDrillStatus, RestoreSpec};
 pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use disruption_budget::DisruptionBudgetSpec;
 pub use failover::{DataDurability, ElectionStatus, FailoverSpec};

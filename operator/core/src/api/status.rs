@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::backup::RestoreDrillStatus;
 use super::console::ConsoleStatus;
 use super::failover::ElectionStatus;
 use super::scaling::ScaleInStatus;
@@ -55,9 +56,15 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<String>,
     /// Whether all brokers have run since the cluster began with a backup. From then on, an empty
-    /// volume is never filled from it.
+    /// volume is never filled from broker.restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
+    /// When a broker was last filled from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at: Option<Time>,
+    /// The last restore drills, with broker.backup.drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_drill: Option<RestoreDrillStatus>,
     /// The size of the largest volume of the brokers; the spec cannot ask for less.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]

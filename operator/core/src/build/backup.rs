@@ -2,14 +2,16 @@
 //! a backup. They need nothing of the broker but its volume.
 
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ConfigMapVolumeSource, Container, ContainerPort, EnvFromSource,
-    ResourceRequirements, SecretEnvSource, Volume, VolumeMount,
+    ConfigMap, ConfigMapVolumeSource, Container, ContainerPort, EmptyDirVolumeSource,
+    EnvFromSource, EnvVar, EphemeralVolumeSource, PersistentVolumeClaimTemplate,
+    ResourceRequirements, SecretEnvSource, SecretVolumeSource, Volume, VolumeMount,
 };
 
 use super::pod::{container_security, pod_name, requests};
+use super::stateful_set::claim_spec;
 use super::{BACKUP_PORT, CLAIM, DATA_DIR, STORE_DIR, meta, names};
-use crate::api::ClusterMode;
-use crate::names::{BACKUP, RESTORE};
+use crate::api::{ClusterMode, RestoreDrillSpec};
+use crate::names::{BACKUP, BACKUP_SECRET_VOLUME, DRILL_VOLUME, RESTORE, RESTORE_SECRET_VOLUME};
 use crate::validate::ValidatedClusterSpec;
 
 /// Where the init container has [`restore_config_map`].
@@ -17,6 +19,14 @@ const RESTORED_DIR: &str = "/etc/restored";
 const RESTORED_KEY: &str = "done";
 /// The key with the number of broker groups that begin with a backup.
 pub const GROUPS_KEY: &str = "groups";
+/// The key with the number of members of each group, separated by commas.
+pub const MEMBERS_KEY: &str = "members";
+/// Where both containers have their Secret. They are told by a variable, because images that the
+/// user has pinned may not know an option.
+const SECRET_DIR: &str = "/etc/s3";
+const SECRET_DIR_VARIABLE: &str = "ROCKETCTL_S3_DIR";
+/// Where a drill restores.
+const DRILL_DIR: &str = "/drill";
 /// Name of the sidecar's port.
 const PORT_NAME: &str = "backup";
 
@@ -31,7 +41,12 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         "--last".to_owned(),
     ];
     args.extend(spec.keep.iter().map(|keep| format!("--keep={keep}")));
-    let (secret, resources) = (spec.secret_name.as_deref(), spec.resources.as_ref());
+    if let Some(drill) = &spec.drill {
+        args.push(format!("--drill-every={}", drill.every));
+        args.push(format!("--drill-dir={DRILL_DIR}"));
+    }
+    let secret = (spec.secret_name.as_deref()).map(|name| (name, BACKUP_SECRET_VOLUME));
+    let resources = spec.resources.as_ref();
     let mut container = container(cluster, BACKUP, image, args, secret, resources);
     container.ports = Some(vec![ContainerPort {
         name: Some(PORT_NAME.to_owned()),
@@ -41,8 +56,15 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
     }]);
     let secret = super::security::operator_secret_env(cluster);
     container.env.get_or_insert_default().extend(secret);
-    let mounts = container.volume_mounts.iter_mut().flatten();
-    mounts.for_each(|mount| mount.read_only = Some(true));
+    let mounts = container.volume_mounts.get_or_insert_default();
+    mounts
+        .iter_mut()
+        .for_each(|mount| mount.read_only = Some(true));
+    mounts.extend(
+        spec.drill
+            .iter()
+            .map(|_| mount(DRILL_VOLUME, DRILL_DIR, None)),
+    );
     Some(container)
 }
 
@@ -63,6 +85,9 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     if cluster.mode == ClusterMode::DLedger {
         args.push("--dledger".to_owned());
     }
+    if cluster.broker.restores_when_empty() {
+        args.push(format!("--when-empty={namespace}"));
+    }
     args.extend(spec.at.iter().map(|at| format!("--at={at}")));
     args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
     let resources = cluster
@@ -70,7 +95,7 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
         .backup
         .as_ref()
         .and_then(|(_, backup)| backup.resources.as_ref());
-    let secret = spec.secret_name.as_deref();
+    let secret = (spec.secret_name.as_deref()).map(|name| (name, RESTORE_SECRET_VOLUME));
     let mut container = container(cluster, RESTORE, image, args, secret, resources);
     // It runs at each start of the pod, also when nothing is left to restore and the Secret is
     // gone.
@@ -79,15 +104,8 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
             secret.optional = Some(true);
         }
     }
-    container
-        .volume_mounts
-        .get_or_insert_default()
-        .push(VolumeMount {
-            name: RESTORE.to_owned(),
-            mount_path: RESTORED_DIR.to_owned(),
-            read_only: Some(true),
-            ..VolumeMount::default()
-        });
+    let mounts = container.volume_mounts.get_or_insert_default();
+    mounts.push(mount(RESTORE, RESTORED_DIR, Some(true)));
     Some(container)
 }
 
@@ -98,7 +116,11 @@ pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<Confi
     cluster.broker.restore.as_ref()?;
     let done = (RESTORED_KEY.to_owned(), String::new());
     let groups = (GROUPS_KEY.to_owned(), cluster.broker.groups.to_string());
-    let data = [groups].into_iter();
+    let members = cluster.broker.restores_when_empty().then(|| {
+        let sizes = (0..cluster.broker.groups).map(|g| cluster.broker.replicas(g).to_string());
+        (MEMBERS_KEY.to_owned(), Vec::from_iter(sizes).join(","))
+    });
+    let data = [groups].into_iter().chain(members);
     Some(ConfigMap {
         metadata: meta(
             cluster,
@@ -114,28 +136,91 @@ pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<Confi
     })
 }
 
-/// The volume with this ConfigMap.
-pub(super) fn volume(cluster: &ValidatedClusterSpec) -> Option<Volume> {
-    cluster.broker.restore.as_ref().map(|_| Volume {
-        name: RESTORE.to_owned(),
-        config_map: Some(ConfigMapVolumeSource {
-            name: names::restore_config_map(&cluster.name),
+/// The volumes that only these two containers use.
+pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
+    let mut volumes = Vec::new();
+    if let Some((_, restore)) = &cluster.broker.restore {
+        volumes.push(Volume {
+            name: RESTORE.to_owned(),
+            config_map: Some(ConfigMapVolumeSource {
+                name: names::restore_config_map(&cluster.name),
+                optional: Some(true),
+                ..ConfigMapVolumeSource::default()
+            }),
+            ..Volume::default()
+        });
+        volumes.extend(secret_volume(
+            RESTORE_SECRET_VOLUME,
+            restore.secret_name.as_ref(),
+        ));
+    }
+    if let Some((_, backup)) = &cluster.broker.backup {
+        volumes.extend(secret_volume(
+            BACKUP_SECRET_VOLUME,
+            backup.secret_name.as_ref(),
+        ));
+        volumes.extend(backup.drill.as_ref().map(drill_volume));
+    }
+    volumes
+}
+
+/// It is optional, because a volume that cannot be mounted would keep the broker from starting.
+fn secret_volume(name: &str, secret: Option<&String>) -> Option<Volume> {
+    Some(Volume {
+        name: name.to_owned(),
+        secret: Some(SecretVolumeSource {
+            secret_name: Some(secret?.clone()),
             optional: Some(true),
-            ..ConfigMapVolumeSource::default()
+            ..SecretVolumeSource::default()
         }),
         ..Volume::default()
     })
 }
 
+/// An `emptyDir` gets no `sizeLimit`: Kubernetes would enforce it by evicting the broker.
+fn drill_volume(drill: &RestoreDrillSpec) -> Volume {
+    let ephemeral = drill
+        .volume_size
+        .as_ref()
+        .map(|size| EphemeralVolumeSource {
+            volume_claim_template: Some(PersistentVolumeClaimTemplate {
+                metadata: None,
+                spec: claim_spec(size, drill.storage_class_name.clone()),
+            }),
+        });
+    Volume {
+        name: DRILL_VOLUME.to_owned(),
+        empty_dir: ephemeral.is_none().then(EmptyDirVolumeSource::default),
+        ephemeral,
+        ..Volume::default()
+    }
+}
+
+fn mount(volume: &str, path: &str, read_only: Option<bool>) -> VolumeMount {
+    VolumeMount {
+        name: volume.to_owned(),
+        mount_path: path.to_owned(),
+        read_only,
+        ..VolumeMount::default()
+    }
+}
+
+/// `secret`: the name of the Secret for the object store, and that of its volume.
 fn container(
     cluster: &ValidatedClusterSpec,
     name: &str,
     image: &str,
     args: Vec<String>,
-    secret_name: Option<&str>,
+    secret: Option<(&str, &str)>,
     resources: Option<&ResourceRequirements>,
 ) -> Container {
-    let secret = |name: &str| EnvFromSource {
+    let directory = secret.map(|_| EnvVar {
+        name: SECRET_DIR_VARIABLE.to_owned(),
+        value: Some(SECRET_DIR.to_owned()),
+        value_from: None,
+    });
+    let files = secret.map(|(_, volume)| mount(volume, SECRET_DIR, Some(true)));
+    let variables = |name: &str| EnvFromSource {
         secret_ref: Some(SecretEnvSource {
             name: name.to_owned(),
             optional: None,
@@ -147,8 +232,8 @@ fn container(
         image: Some(image.to_owned()),
         image_pull_policy: Some(cluster.pull_policy.as_str().to_owned()),
         args: Some(["backup".to_owned()].into_iter().chain(args).collect()),
-        env: Some(vec![pod_name()]),
-        env_from: secret_name.map(|name| vec![secret(name)]),
+        env: Some([pod_name()].into_iter().chain(directory).collect()),
+        env_from: secret.map(|(name, _)| vec![variables(name)]),
         resources: Some(
             resources
                 .cloned()
@@ -156,11 +241,12 @@ fn container(
         ),
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         security_context: Some(container_security()),
-        volume_mounts: Some(vec![VolumeMount {
-            name: CLAIM.to_owned(),
-            mount_path: DATA_DIR.to_owned(),
-            ..VolumeMount::default()
-        }]),
+        volume_mounts: Some(
+            [mount(CLAIM, DATA_DIR, None)]
+                .into_iter()
+                .chain(files)
+                .collect(),
+        ),
         ..Container::default()
     }
 }

@@ -23,7 +23,7 @@ mod stateful_set;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use ::config::properties::{DYNAMIC_MARK, config_hash};
-pub use backup::GROUPS_KEY;
+pub use backup::{GROUPS_KEY, MEMBERS_KEY};
 pub(crate) use config::with_dynamic_part;
 pub use config::{
     PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, name_server_conf, raft_address,

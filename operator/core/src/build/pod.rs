@@ -318,7 +318,7 @@ fn volumes(pod: &PodTemplateParams<'_>) -> Vec<Volume> {
     });
     let mut volumes: Vec<Volume> = config.into_iter().collect();
     if pod.component == ClusterComponent::Broker {
-        volumes.extend(backup::volume(pod.cluster));
+        volumes.extend(backup::volumes(pod.cluster));
     }
     volumes.extend(security::volumes(pod.cluster, pod.component).map(|(volume, _)| volume));
     volumes.extend(pod.overrides.volumes.iter().map(|volume| Volume {

@@ -540,8 +540,45 @@ fn a_sidecar_of_each_broker_makes_the_backups() {
         ])
     );
     assert_eq!(backup["envFrom"], json!([{"secretRef": {"name": "s3"}}]));
-    let mount = json!([{"name": "data", "mountPath": "/data", "readOnly": true}]);
+    let mount = json!([
+        {"name": "data", "mountPath": "/data", "readOnly": true},
+        {"name": "rocketmq-backup-s3", "mountPath": "/etc/s3", "readOnly": true}
+    ]);
     assert_eq!(backup["volumeMounts"], mount);
+}
+
+#[test]
+fn every_mount_of_the_containers_for_backups_has_its_volume() {
+    for (drill, kind) in [
+        (json!({}), "emptyDir"),
+        (json!({"volumeSize": "1Gi"}), "ephemeral"),
+    ] {
+        let backup =
+            json!({"to": "s3://b", "secretName": "s3", "restoreWhenEmpty": true, "drill": drill});
+        let objects = built(json!({"mode": "2m-2s-sync", "broker": {"backup": backup}}));
+        let pod = objects.stateful_sets[1]
+            .spec
+            .clone()
+            .unwrap()
+            .template
+            .spec
+            .unwrap();
+        let volumes = pod.volumes.unwrap();
+        let containers = pod
+            .containers
+            .into_iter()
+            .chain(pod.init_containers.unwrap());
+        for mount in containers.flat_map(|container| container.volume_mounts.unwrap()) {
+            let exists = volumes.iter().any(|volume| volume.name == mount.name);
+            assert!(exists || mount.name == CLAIM, "{}", mount.name);
+        }
+        let scratch = volumes
+            .iter()
+            .find(|volume| volume.name == names::DRILL_VOLUME);
+        assert!(json!(scratch)[kind].is_object(), "{scratch:?}");
+        let told = objects.config_maps.last().unwrap();
+        assert_eq!(json!(told.data), json!({"groups": "2", "members": "2,2"}));
+    }
 }
 
 #[test]
@@ -583,6 +620,7 @@ fn brokers_of_a_new_cluster_begin_with_a_backup() {
     );
     let mounts = json!([
         {"name": "data", "mountPath": "/data"},
+        {"name": "rocketmq-restore-s3", "mountPath": "/etc/s3", "readOnly": true},
         {"name": "restore", "mountPath": "/etc/restored", "readOnly": true}
     ]);
     assert_eq!(container["volumeMounts"], mounts);

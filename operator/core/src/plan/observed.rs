@@ -12,6 +12,7 @@ use protocol::controller::{GroupStatus, MemberStatus};
 use super::group::MAX_LAG_BYTES;
 use super::hibernate;
 use super::scaling::BrokerMetadataInventory;
+use crate::backups::BackupAgentReport;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
 use crate::validate::{PasswordRotation, ValidatedTlsSpec};
@@ -188,8 +189,8 @@ pub struct ObservedServerStatus {
     pub broker_id: Option<i64>,
     /// The reason that it gives for not being ready.
     pub not_ready: Option<String>,
-    /// Why its store has not been backed up for too long.
-    pub not_saved: Option<String>,
+    /// The report of its sidecar for backups; empty without one, or without an answer.
+    pub backups: BackupAgentReport,
     /// The current values of its keys, by name.
     pub values: BTreeMap<String, String>,
     pub replication: ReplicationStatus,

@@ -529,7 +529,7 @@ fn missing_backups_are_reported_and_the_cluster_stays_ready() {
         .pods
         .iter_mut()
         .find(|pod| pod.name == "demo-broker-0-0");
-    broker.unwrap().server.as_mut().unwrap().not_saved = Some("no bucket".to_owned());
+    broker.unwrap().server.as_mut().unwrap().backups.overdue = Some("no bucket".to_owned());
     let status = status(&plan(&cluster, &observed), &observed, None, &at(0));
     let degraded = condition(&status, DEGRADED);
     assert_eq!(

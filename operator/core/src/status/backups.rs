@@ -1,0 +1,233 @@
+//! What the status says about backups, restores and restore drills.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+
+use super::{list, plural};
+use crate::api::{BrokerStatus, RestoreDrillStatus, RocketClusterStatus};
+use crate::backups::BackupAgentReport;
+use crate::names;
+use crate::plan::ObservedCluster;
+use crate::validate::ValidatedClusterSpec;
+
+/// For so many days after a restore the status warns of its credentials: long enough for everybody
+/// to be back from a weekend or a holiday, and no warning for ever.
+const WARNING_DAYS: i64 = 7;
+
+/// The reports of the sidecars, with their pods.
+fn reports(observed: &ObservedCluster) -> impl Iterator<Item = (&str, &BackupAgentReport)> {
+    let pods = observed.pods.iter();
+    pods.filter_map(|pod| Some((pod.name.as_str(), &pod.server.as_ref()?.backups)))
+}
+
+/// In whole seconds, as the API server stores it.
+fn time_of(ms: i64) -> Option<Time> {
+    Timestamp::from_second(ms / 1_000).ok().map(Time)
+}
+
+/// Brokers whose stores have not been backed up for too long.
+pub(super) fn overdue(observed: &ObservedCluster) -> Option<(&'static str, String)> {
+    let all: Vec<String> = reports(observed)
+        .filter_map(|(pod, report)| {
+            Some(format!(
+                "{pod} is not backed up: {}",
+                report.overdue.as_ref()?
+            ))
+        })
+        .collect();
+    (!all.is_empty()).then(|| ("BackupsFail", list(&all)))
+}
+
+/// Whether the first broker of each group has been ready. It has what was restored; the others copy
+/// it.
+pub(super) fn has_begun(
+    cluster: &ValidatedClusterSpec,
+    brokers: &[BrokerStatus],
+    previous: Option<&RocketClusterStatus>,
+) -> bool {
+    let mut first = (0..cluster.broker.groups).map(|g| names::broker_pod(&cluster.name, g, 0));
+    let is_ready = |pod: String| brokers.iter().any(|row| row.pod == pod && row.ready);
+    cluster.broker.restore.is_some()
+        && (previous.is_some_and(|status| status.restored)
+            || !brokers.is_empty() && first.all(is_ready))
+}
+
+/// When a broker was last filled from a backup. Sidecars report that. A cluster with
+/// `broker.restore` may have none, so there it is the time at which it has begun.
+pub(super) fn restored_at(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    has_begun: bool,
+    previous: Option<&RocketClusterStatus>,
+    now: &Time,
+) -> Option<Time> {
+    let begins_now = has_begun
+        && !cluster.broker.restores_when_empty()
+        && !previous.is_some_and(|status| status.restored);
+    reports(observed)
+        .filter_map(|(_, report)| time_of(report.restored_at?))
+        .chain(previous.and_then(|status| status.restored_at.clone()))
+        .chain(begins_now.then(|| now.clone()))
+        .max()
+}
+
+/// The warning that a restore has brought back the users of an earlier time.
+pub(super) fn revived_credentials(
+    cluster: &ValidatedClusterSpec,
+    restored_at: Option<&Time>,
+    now: &Time,
+) -> Option<String> {
+    cluster.security.authentication?;
+    let at = restored_at?.0;
+    (now.0.as_second() - at.as_second() < WARNING_DAYS * 86_400).then(|| {
+        format!(
+            "brokers were restored from a backup at {at}: users, passwords and permissions that were revoked after this backup may be valid again. Those with a RocketUser follow their object; check the others with `rocketctl user list`. This warning ends after {WARNING_DAYS} days"
+        )
+    })
+}
+
+/// The summary of the last drill of each broker. It stays while no sidecar answers.
+pub(super) fn restore_drill(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    previous: Option<&RocketClusterStatus>,
+) -> Option<RestoreDrillStatus> {
+    cluster.broker.backup.as_ref()?.1.drill.as_ref()?;
+    let drills =
+        || reports(observed).filter_map(|(pod, report)| Some((pod, report.drill.as_ref()?)));
+    let Some(oldest) = drills().map(|(_, drill)| drill.time).min() else {
+        return previous?.restore_drill.clone();
+    };
+    let failures: Vec<String> = drills()
+        .filter_map(|(pod, drill)| {
+            Some(format!(
+                "the restore drill of {pod} has failed: {}",
+                drill.error.as_ref()?
+            ))
+        })
+        .collect();
+    Some(RestoreDrillStatus {
+        succeeded: failures.is_empty(),
+        time: time_of(oldest)?,
+        duration_seconds: drills()
+            .map(|(_, drill)| (drill.duration_ms + 999) / 1_000)
+            .max()?,
+        message: if failures.is_empty() {
+            format!(
+                "the backups of {} were restored and read",
+                plural(drills().count(), "broker")
+            )
+        } else {
+            list(&failures)
+        },
+    })
+}
+
+pub(super) fn failed_drill(drill: Option<&RestoreDrillStatus>) -> Option<(&'static str, String)> {
+    let failed = drill.filter(|drill| !drill.succeeded)?;
+    Some(("RestoreDrillFailed", failed.message.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::backups::RestoreDrillResult;
+    use crate::fixtures::{cluster, healthy};
+    use crate::plan::plan;
+    use crate::status::{DEGRADED, SECURITY_WARNING, status};
+
+    /// The status on this day, if the sidecars of the two brokers report this.
+    fn status_with(
+        broker: &Value,
+        reports: [BackupAgentReport; 2],
+        previous: Option<&RocketClusterStatus>,
+        day: i64,
+    ) -> RocketClusterStatus {
+        let security = json!({"authentication": {}, "tls": {"mode": "Enforcing"}});
+        let cluster =
+            cluster(json!({"mode": "multi-master", "broker": broker, "security": security}));
+        let mut observed = healthy(&cluster);
+        let brokers = observed
+            .pods
+            .iter_mut()
+            .filter(|pod| names::group_of(&pod.name).is_some());
+        for (pod, report) in brokers.zip(reports) {
+            pod.server.as_mut().unwrap().backups = report;
+        }
+        let now = time_of(day * 86_400_000).unwrap();
+        status(&plan(&cluster, &observed), &observed, previous, &now)
+    }
+
+    fn reason<'a>(status: &'a RocketClusterStatus, kind: &str) -> Option<&'a str> {
+        let mut all = status.conditions.iter();
+        let found = all.find(|c| c.type_ == kind && c.status == "True")?;
+        Some(&found.reason)
+    }
+
+    #[test]
+    fn a_restore_is_followed_by_a_warning_and_an_empty_start_is_not() {
+        let own = json!({"backup": {"to": "s3://b", "restoreWhenEmpty": true}});
+        let first_day = status_with(&own, Default::default(), None, 0);
+        assert_eq!(reason(&first_day, SECURITY_WARNING), None);
+        let report = BackupAgentReport {
+            restored_at: Some(86_400_000),
+            ..BackupAgentReport::default()
+        };
+        let reports = [report, BackupAgentReport::default()];
+        let restored = status_with(&own, reports, Some(&first_day), 1);
+        let warned = Some("RestoredCredentials");
+        for (day, expected) in [(7, warned), (8, None)] {
+            let later = status_with(&own, Default::default(), Some(&restored), day);
+            assert_eq!(reason(&later, SECURITY_WARNING), expected);
+        }
+
+        let other = json!({"restore": {"from": "s3://b"}});
+        let begun = status_with(&other, Default::default(), None, 0);
+        assert_eq!(reason(&begun, SECURITY_WARNING), warned);
+        let later = status_with(&other, Default::default(), Some(&begun), 7);
+        assert_eq!(reason(&later, SECURITY_WARNING), None);
+    }
+
+    #[test]
+    fn one_failed_drill_degrades_the_cluster() {
+        let broker = json!({"backup": {"to": "s3://b", "drill": {}}});
+        let report = |time, duration_ms, error: Option<&str>| BackupAgentReport {
+            drill: Some(RestoreDrillResult {
+                time,
+                duration_ms,
+                error: error.map(str::to_owned),
+            }),
+            ..BackupAgentReport::default()
+        };
+        let good = status_with(
+            &broker,
+            [report(9_000, 1_500, None), report(5_000, 10, None)],
+            None,
+            1,
+        );
+        let drill = good.restore_drill.as_ref().unwrap();
+        assert_eq!(
+            (
+                drill.succeeded,
+                drill.time.0.as_second(),
+                drill.duration_seconds
+            ),
+            (true, 5, 2)
+        );
+        assert_eq!(reason(&good, DEGRADED), None);
+
+        let reports = [
+            report(9_000, 1, None),
+            report(9_000, 1, Some("x is damaged")),
+        ];
+        let bad = status_with(&broker, reports, Some(&good), 1);
+        let silent = status_with(&broker, Default::default(), Some(&bad), 1);
+        assert_eq!(reason(&silent, DEGRADED), Some("RestoreDrillFailed"));
+        assert_eq!(
+            silent.restore_drill.unwrap().message,
+            "the restore drill of demo-broker-1-0 has failed: x is damaged"
+        );
+    }
+}

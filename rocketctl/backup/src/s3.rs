@@ -1,0 +1,99 @@
+//! The client for S3, from variables of the environment and from the files of a mounted Secret.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::{Certificate, ClientOptions, RetryConfig};
+
+use crate::BackupError;
+use crate::manifest::checksum;
+
+/// Limit for the transfer of one object of [`crate::plan::MAX_PART`] bytes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a failed request is repeated. Without credentials this is also the time until the
+/// error.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The variable that names the directory with the files. Unlike variables, they change while a
+/// container runs.
+const DIRECTORY_VARIABLE: &str = "ROCKETCTL_S3_DIR";
+/// The file with the certificates of private authorities, as cert-manager names it.
+const AUTHORITIES: &str = "ca.crt";
+const PREFIX: &str = "AWS_";
+
+/// The values of `AWS_…` and of [`AUTHORITIES`]. It has no `Debug`, so that it gets into no log.
+pub(crate) struct S3Settings(BTreeMap<String, String>);
+
+impl S3Settings {
+    pub(crate) fn read() -> Result<Self, BackupError> {
+        let variables = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let mut all: BTreeMap<_, _> = variables.filter(|(n, _)| n.starts_with(PREFIX)).collect();
+        if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
+            let files = read_files(Path::new(&directory));
+            let files = files.map_err(BackupError::io("read", directory))?;
+            // A token belongs to one key.
+            if files.contains_key("AWS_ACCESS_KEY_ID") {
+                all.remove("AWS_SESSION_TOKEN");
+            }
+            all.extend(files);
+        }
+        Ok(Self(all))
+    }
+
+    pub(crate) fn checksum(&self) -> String {
+        checksum(&serde_json::to_vec(&self.0).unwrap_or_default())
+    }
+
+    pub(crate) fn client(&self, url: &str) -> object_store::Result<AmazonS3> {
+        // Another part of the program may have installed it already.
+        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        let mut roots = match self.0.get(AUTHORITIES) {
+            Some(text) => Certificate::from_pem_bundle(text.as_bytes())?,
+            None => Vec::new(),
+        };
+        if rustls_native_certs::load_native_certs().certs.is_empty() {
+            // The container image has no certificates of its own.
+            let public = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
+            roots.extend(public.filter_map(|root| Certificate::from_der(root).ok()));
+        }
+        let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
+        let options = (roots.into_iter()).fold(options, ClientOptions::with_root_certificate);
+        let retry = RetryConfig {
+            retry_timeout: RETRY_TIMEOUT,
+            ..RetryConfig::default()
+        };
+        let mut builder = AmazonS3Builder::new()
+            .with_client_options(options)
+            .with_retry(retry);
+        for (name, value) in &self.0 {
+            if name.starts_with("AWS_ENDPOINT") && value.starts_with("http://") {
+                builder = builder.with_allow_http(true);
+            }
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                builder = builder.with_config(key, value);
+            }
+        }
+        builder.with_url(url).build()
+    }
+}
+
+/// A directory that does not exist has no files, like the volume of an optional Secret.
+fn read_files(directory: &Path) -> io::Result<BTreeMap<String, String>> {
+    let mut files = BTreeMap::new();
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(PREFIX) || name == AUTHORITIES {
+            let text = fs::read_to_string(entry.path())?;
+            files.insert(name, text.trim().to_owned());
+        }
+    }
+    Ok(files)
+}

@@ -1,0 +1,492 @@
+//! Restore drills: the newest backup is restored into a scratch directory, a broker starts with it,
+//! and every queue is read.
+//!
+//! This broker has a name server of its own, listens on loopback only, and accepts only a user that
+//! is made for the drill. So no client and no other broker ever meets it.
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use admin::AdminClient;
+use anyhow::{Context as _, Result, bail, ensure};
+use backup::{
+    BackupError, BackupManifest, BackupRepository, ReloadingBackupRepository, RestorePoint,
+};
+use clap::Args;
+use config::properties::environment_name;
+use operator_core::backups::RestoreDrillResult;
+use operator_core::{names, security};
+use parking_lot::Mutex;
+use remoting::metrics::MetricsPage;
+use remoting::{ClientConfig, Credentials, RemotingClient};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::process::{Child, Command};
+
+use super::{now_ms, size};
+use crate::output::{format_duration, time};
+use crate::state::SUPERVISED;
+
+/// A drill that has failed or was interrupted is repeated after this time at the latest.
+const RETRY_AFTER: Duration = Duration::from_secs(3_600);
+/// After so many interruptions in a row, the drill counts as failed. One is normal for a restart.
+const MAX_INTERRUPTIONS: u32 = 2;
+/// Limit for the start of the broker, which reads the whole log; the same as that of its pod.
+const START_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Limit for one request. The broker shares its CPU with one that serves clients.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A drill leaves this part of the file system free. Below it, a kubelet evicts pods by default.
+const FREE_PERCENT: u64 = 15;
+/// Name of the [`RestoreDrillRecord`] in the object store.
+const NOTE: &str = "drill";
+/// Name of the broker, and of its only user.
+const NAME: &str = "restore-drill";
+
+#[derive(Args, Debug)]
+pub(crate) struct RestoreDrillArgs {
+    /// s3://bucket/directory, or a directory
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// A directory with room for the restored store. It is deleted again
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+}
+
+pub(super) async fn run(args: &RestoreDrillArgs) -> Result<()> {
+    let began = Instant::now();
+    let summary = drill(&BackupRepository::open(&args.from)?, &args.dir).await?;
+    say!("{summary}, in {}", format_duration(began.elapsed()));
+    Ok(())
+}
+
+/// The history of the drills of one directory. It lies beside the backups, so that a restart
+/// neither repeats a drill nor forgets its result. Times are milliseconds since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RestoreDrillRecord {
+    /// When the last drill began.
+    began: Option<i64>,
+    /// Drills that have begun since the last one ended.
+    unfinished: u32,
+    last: Option<RestoreDrillResult>,
+    /// When the last successful drill ended; until then, when the first one began.
+    succeeded: Option<i64>,
+}
+
+impl RestoreDrillRecord {
+    /// The time until the next drill.
+    fn due_in(&self, every: Duration, now_ms: i64) -> Duration {
+        let last = self.last.as_ref().filter(|_| self.unfinished == 0);
+        let (since, pause) = match (last, self.began) {
+            (Some(last), _) if last.error.is_none() => (last.time, every),
+            (Some(last), _) => (last.time, every.min(RETRY_AFTER)),
+            (None, Some(began)) => (began, every.min(RETRY_AFTER)),
+            (None, None) => return Duration::ZERO,
+        };
+        let passed = u64::try_from(now_ms - since).unwrap_or(0);
+        pause.saturating_sub(Duration::from_millis(passed))
+    }
+
+    /// Called by a new process: no drill of the record runs any more.
+    fn count_interruptions(&mut self) {
+        if self.unfinished >= MAX_INTERRUPTIONS {
+            self.last = Some(RestoreDrillResult {
+                time: self.began.unwrap_or(0),
+                duration_ms: 0,
+                error: Some(format!(
+                    "{} drills in a row were interrupted; check whether the sidecar needs more memory",
+                    self.unfinished
+                )),
+            });
+        }
+    }
+
+    fn begin(&mut self, now_ms: i64) {
+        self.began = Some(now_ms);
+        self.succeeded.get_or_insert(now_ms);
+        self.unfinished += 1;
+    }
+
+    fn end(&mut self, error: Option<String>, now_ms: i64) {
+        if error.is_none() {
+            self.succeeded = Some(now_ms);
+        }
+        self.unfinished = 0;
+        self.last = Some(RestoreDrillResult {
+            time: now_ms,
+            duration_ms: now_ms - self.began.unwrap_or(now_ms),
+            error,
+        });
+    }
+}
+
+/// The drills of a process that makes backups.
+#[derive(Debug, Default)]
+pub(super) struct RestoreDrillSchedule {
+    every: Duration,
+    directory: PathBuf,
+    record: Mutex<RestoreDrillRecord>,
+    running: AtomicBool,
+}
+
+impl RestoreDrillSchedule {
+    pub(super) fn new(every: Duration, directory: PathBuf) -> Self {
+        Self {
+            every,
+            directory,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn last(&self) -> Option<RestoreDrillResult> {
+        self.record.lock().last.clone()
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.running.load(Ordering::Relaxed)
+    }
+
+    /// `since_ms` is the start of this process.
+    pub(super) fn add_metrics(&self, page: &mut MetricsPage, since_ms: i64) {
+        let record = self.record.lock().clone();
+        let last = record.last.unwrap_or_default();
+        page.gauge(
+            "rocketmq_backup_drill_last_success_timestamp_seconds",
+            "when a restore drill last succeeded, in seconds since 1970; until then, when the first one began",
+            record.succeeded.unwrap_or(since_ms) / 1_000,
+        );
+        page.flag(
+            "rocketmq_backup_drill_failed",
+            "1 if the last restore drill has failed",
+            last.error.is_some(),
+        );
+        page.gauge(
+            "rocketmq_backup_drill_duration_seconds",
+            "time that the last restore drill took",
+            last.duration_ms as f64 / 1_000.0,
+        );
+        page.gauge(
+            "rocketmq_backup_drill_interval_seconds",
+            "requested time between two restore drills",
+            self.every.as_secs_f64(),
+        );
+    }
+
+    /// Runs drills for ever. While there is no backup, or the object store does not answer, it
+    /// looks again after `pause`.
+    pub(super) async fn run(&self, url: &str, pause: Duration) {
+        let mut repository = ReloadingBackupRepository::new(url);
+        let mut is_loaded = false;
+        loop {
+            let step = async {
+                let from = repository.current()?;
+                if !is_loaded {
+                    self.load(&from).await?;
+                    is_loaded = true;
+                }
+                self.drill_if_due(&from).await
+            };
+            let rest = step.await.unwrap_or_else(|error| {
+                eprintln!("{}  restore drill: {error}", time(now_ms()));
+                None
+            });
+            tokio::time::sleep(rest.unwrap_or(pause)).await;
+        }
+    }
+
+    async fn load(&self, from: &BackupRepository) -> Result<(), BackupError> {
+        let mut record: RestoreDrillRecord = match from.note(NOTE).await {
+            Err(BackupError::Damaged { .. }) => RestoreDrillRecord::default(),
+            read => read?.unwrap_or_default(),
+        };
+        record.count_interruptions();
+        *self.record.lock() = record;
+        Ok(())
+    }
+
+    /// Returns the time until the next drill; `None` if nothing has ever been saved.
+    async fn drill_if_due(&self, from: &BackupRepository) -> Result<Option<Duration>, BackupError> {
+        let mut record = self.record.lock().clone();
+        let rest = record.due_in(self.every, now_ms());
+        if !rest.is_zero() {
+            return Ok(Some(rest));
+        }
+        if record.began.is_none() {
+            match backup::log_manifest(from, &RestorePoint::Newest).await {
+                Ok(newest) if newest.log.is_empty() => return Ok(None),
+                Err(error) if error.is_absence() => return Ok(None),
+                // The drill reports other errors.
+                _ => {}
+            }
+        }
+        record.begin(now_ms());
+        from.put_note(NOTE, &record).await?;
+        self.running.store(true, Ordering::Relaxed);
+        let outcome = drill(from, &self.directory)
+            .await
+            .map_err(|e| format!("{e:#}"));
+        self.running.store(false, Ordering::Relaxed);
+        match &outcome {
+            Ok(summary) => tell!("{}  restore drill: {summary}", time(now_ms())),
+            Err(error) => eprintln!("{}  the restore drill has failed: {error}", time(now_ms())),
+        }
+        record.end(outcome.err(), now_ms());
+        self.record.lock().clone_from(&record);
+        from.put_note(NOTE, &record).await?;
+        Ok(Some(record.due_in(self.every, now_ms())))
+    }
+}
+
+/// A directory that is deleted with this value.
+struct ScratchDirectory(PathBuf);
+
+impl ScratchDirectory {
+    /// Also deletes what a killed process has left.
+    fn create(parent: &Path) -> Result<Self> {
+        let path = parent.join(NAME);
+        drop(Self(path.clone()));
+        let created = store::ensure_private_dir(&path);
+        created.with_context(|| format!("cannot create {}", path.display()))?;
+        Ok(Self(path))
+    }
+
+    fn ensure_room(&self, backup: &BackupManifest) -> Result<()> {
+        let disk = rustix::fs::statvfs(&self.0).context("cannot read the size of the disk")?;
+        let reserved = disk.f_blocks * disk.f_frsize / 100 * FREE_PERCENT;
+        let room = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved);
+        // A quarter for queues and index; the last file and the next one have their full size.
+        let log = backup.end - backup.start();
+        let needed = log + log / 4 + 2 * backup.segment_size;
+        ensure!(
+            needed <= room,
+            "the store needs {}, and {} has room for {}: give the drill a larger volume",
+            size(needed),
+            self.0.display(),
+            size(room)
+        );
+        Ok(())
+    }
+}
+
+impl Drop for ScratchDirectory {
+    fn drop(&mut self) {
+        if self.0.exists()
+            && let Err(error) = fs::remove_dir_all(&self.0)
+        {
+            eprintln!("warning: cannot delete {}: {error}", self.0.display());
+        }
+    }
+}
+
+/// One drill. Returns a sentence with what it has found.
+async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
+    let scratch = ScratchDirectory::create(directory)?;
+    let newest = backup::log_manifest(from, &RestorePoint::Newest).await?;
+    scratch.ensure_room(&newest)?;
+    let member = newest.dledger.then(|| names::member_id(0));
+    let store = scratch.0.join("store");
+    let restored = backup::restore(from, &store, RestorePoint::Newest, member.as_deref()).await?;
+
+    let name_server = namesrv::NameServer::start(namesrv::NamesrvConfig {
+        bind_address: Ipv4Addr::LOCALHOST.to_string(),
+        listen_port: 0,
+        http_port: 0,
+        kv_config_path: scratch.0.join("kvConfig.json"),
+        config_store_path: scratch.0.join("namesrv.properties"),
+        ..namesrv::NamesrvConfig::default()
+    })
+    .await?;
+    let checked = async {
+        let name_servers = name_server.address().to_string();
+        let mut broker = RestoredBroker::start(&store, member.as_deref(), &name_servers)?;
+        let checked = broker.check(restored.end).await;
+        broker
+            .process
+            .kill()
+            .await
+            .context("cannot stop the broker")?;
+        checked
+    };
+    let checked = checked.await;
+    name_server.shutdown().await;
+    let messages = checked?;
+    Ok(format!(
+        "restored {} of {}; a broker serves {messages} messages",
+        size(restored.bytes),
+        time(restored.state_time)
+    ))
+}
+
+/// The process that serves the restored store, and a client for it.
+struct RestoredBroker {
+    process: Child,
+    log: PathBuf,
+    admin: AdminClient,
+}
+
+impl RestoredBroker {
+    /// `member` is its id as the only member of a dledger group.
+    fn start(store: &Path, member: Option<&str>, name_servers: &str) -> Result<Self> {
+        let user = security::user(NAME, crate::state::secrets::random()?);
+        let mut keys = vec![
+            ("brokerName", NAME.to_owned()),
+            ("namesrvAddr", name_servers.to_owned()),
+            ("storePathRootDir", store.display().to_string()),
+            ("bindAddress", Ipv4Addr::LOCALHOST.to_string()),
+            ("listenPort", "0".to_owned()),
+            ("httpPort", "0".to_owned()),
+            ("workerThreads", "1".to_owned()),
+            ("cleanFileForciblyEnable", "false".to_owned()),
+            ("authenticationEnabled", "true".to_owned()),
+            ("authorizationEnabled", "true".to_owned()),
+            ("initAuthenticationUser", json!(user).to_string()),
+        ];
+        if let Some(id) = member {
+            let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+            keys.extend([
+                ("enableDLegerCommitLog", "true".to_owned()),
+                ("dLegerGroup", NAME.to_owned()),
+                ("dLegerSelfId", id.to_owned()),
+                ("dLegerPeers", format!("{id}-{free}")),
+            ]);
+        }
+        let log = store.with_extension("log");
+        let output =
+            File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+        let process =
+            Command::new(std::env::current_exe().context("cannot find this program's own file")?)
+                .arg("mqbroker")
+                .env_clear()
+                .envs(
+                    keys.into_iter()
+                        .map(|(key, value)| (environment_name(key), value)),
+                )
+                .env(SUPERVISED, std::process::id().to_string())
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(output)
+                .kill_on_drop(true)
+                .spawn()
+                .context("cannot start a broker")?;
+        let client = RemotingClient::new(ClientConfig {
+            credentials: Some(Arc::new(Credentials {
+                access_key: NAME.to_owned(),
+                secret_key: user[security::PASSWORD].clone(),
+                security_token: None,
+            })),
+            ..ClientConfig::default()
+        });
+        let admin = AdminClient::new(client, name_servers).with_timeout(REQUEST_TIMEOUT);
+        Ok(Self {
+            process,
+            log,
+            admin,
+        })
+    }
+
+    /// Its address and the end of its log, if it is registered and ready.
+    async fn ready(&self) -> Result<(String, i64)> {
+        let mut masters = self.admin.masters(None).await?;
+        let address = masters.remove(NAME).context("it has not registered")?;
+        let info = self.admin.broker_runtime_info(&address).await?;
+        if let Some(why) = info.not_ready {
+            bail!(why);
+        }
+        Ok((address, info.commit_log_max_offset.unwrap_or(0)))
+    }
+
+    async fn wait_ready(&mut self) -> Result<(String, i64)> {
+        let began = Instant::now();
+        loop {
+            if let Some(status) = self.process.try_wait()? {
+                let log = fs::read_to_string(&self.log).unwrap_or_default();
+                let said = log.lines().last().unwrap_or_default();
+                bail!("a broker does not start with the restored store ({status}): {said}");
+            }
+            match self.ready().await {
+                Err(_) if began.elapsed() < START_TIMEOUT => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
+                ready => return ready.context("the broker with the restored store is not ready"),
+            }
+        }
+    }
+
+    /// Checks that the broker has kept the whole log, and reads the first and the last message of
+    /// each queue. Returns the number of messages.
+    async fn check(&mut self, saved_end: u64) -> Result<i64> {
+        let (broker, end) = self.wait_ready().await?;
+        ensure!(
+            u64::try_from(end).unwrap_or(0) >= saved_end,
+            "the restored log has {saved_end} bytes, but a broker accepts only the first {end}"
+        );
+        let admin = &self.admin;
+        let topics = admin.user_topics(&broker, None).await?;
+        let topics = topics.unwrap_or_default().topic_config_table;
+        let mut messages = 0;
+        for (topic, config) in &topics {
+            for queue in 0..config.read_queue_nums {
+                let min = admin.min_offset(&broker, topic, queue).await?;
+                let max = admin.max_offset(&broker, topic, queue).await?;
+                messages += max - min;
+                if min == max || !config.readable() {
+                    continue;
+                }
+                for offset in [min, max - 1] {
+                    let (found, _) = admin.pull(&broker, topic, queue, offset, 1).await?;
+                    ensure!(
+                        !found.is_empty(),
+                        "message {offset} of queue {queue} of {topic} cannot be read"
+                    );
+                }
+            }
+        }
+        Ok(messages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drill_that_failed_or_was_interrupted_is_repeated_sooner() {
+        let (day, mut record) = (24 * RETRY_AFTER, RestoreDrillRecord::default());
+        assert_eq!(record.due_in(day, 5), Duration::ZERO);
+        record.begin(0);
+        record.end(None, 1_000);
+        assert_eq!(record.due_in(day, 3_000), day - Duration::from_secs(2));
+        record.begin(4_000);
+        record.end(Some("damaged".to_owned()), 5_000);
+        assert_eq!(record.due_in(day, 5_000), RETRY_AFTER);
+        assert_eq!(record.succeeded, Some(1_000));
+
+        record.end(None, 6_000);
+        for has_failed in [false, true] {
+            record.begin(7_000);
+            record.count_interruptions();
+            assert_eq!(record.due_in(day, 7_000), RETRY_AFTER);
+            assert_eq!(record.last.as_ref().unwrap().error.is_some(), has_failed);
+        }
+    }
+
+    #[test]
+    fn a_drill_does_not_fill_the_disk() {
+        let parent = tempfile::tempdir().unwrap();
+        let scratch = ScratchDirectory::create(parent.path()).unwrap();
+        let huge = BackupManifest {
+            segment_size: 1 << 60,
+            ..BackupManifest::default()
+        };
+        let error = scratch.ensure_room(&huge).unwrap_err().to_string();
+        assert!(error.contains("larger volume"), "{error}");
+        drop(scratch);
+        assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
+    }
+}
