@@ -29,7 +29,7 @@ impl Error {
         match self {
             Self::Api { .. } => "ApiCallFailed",
             Self::Foreign { .. } => "ObjectNotOurs",
-            Self::Secret { .. } => "SecretNotUsable",
+            Self::Secret { .. } => operator_core::plan::SECRET_NOT_USABLE,
         }
     }
 

@@ -2,6 +2,7 @@
 //! [`FakeKube::tick`] does the next step of all other programs: the StatefulSet controller, the
 //! kubelet, and the servers in the pods. Time passes only with `tick`.
 
+mod addresses;
 pub(crate) mod chaos;
 mod failover;
 mod groups;
@@ -101,6 +102,10 @@ pub(crate) struct FakeKubeState {
     pub(crate) forbidden: BTreeSet<&'static str>,
     /// The response of a webhook that refuses every Ingress.
     pub(crate) refuses_ingresses: Option<String>,
+    /// The address that each broker has looked up at its start, by the uid of its pod.
+    advertised: BTreeMap<String, String>,
+    /// Node ports of other programs.
+    pub(crate) taken_ports: BTreeSet<i64>,
     /// Why a StatefulSet can create no pods, by its name.
     pub(crate) no_pods: BTreeMap<String, String>,
 }
@@ -319,6 +324,7 @@ impl FakeKube {
         state
             .objects
             .retain(|(plural, _, name), _| plural != "pods" || keep.contains(name));
+        state.look_up_addresses();
         state.elect();
         state.fail_over();
         state.check_invariants(&keep);
@@ -958,6 +964,14 @@ impl FakeKubeState {
             self.put(key.clone(), object);
             return respond(200, &self.objects[&key]);
         }
+        let ports = body["spec"]["ports"].as_array().into_iter().flatten();
+        let mut node_ports = ports.filter_map(|port| port["nodePort"].as_i64());
+        if let Some(port) = node_ports.find(|port| self.taken_ports.contains(port)) {
+            let said = format!(
+                "spec.ports[0].nodePort: Invalid value: {port}: provided port is already allocated"
+            );
+            return failure(422, &said);
+        }
         let is_new = there.is_none();
         let mut object = there.unwrap_or_else(|| json!({"metadata": {}}));
         if let Some(before) = self.applied.get(&key) {
@@ -972,7 +986,8 @@ impl FakeKubeState {
             object["metadata"]["uid"] = json!(format!("uid-{}", self.number()));
             if key.0 == "services" && object["spec"]["clusterIP"].is_null() {
                 let number = self.number();
-                object["spec"]["clusterIP"] = json!(format!("10.96.0.{}", number % 250));
+                object["spec"]["clusterIP"] =
+                    json!(format!("10.96.{}.{}", number / 250, number % 250));
             }
         }
         self.applied.insert(key.clone(), body);
@@ -1102,7 +1117,10 @@ impl ClusterAdmin for FakeKube {
             .into_iter()
             .map(|t| (t.pod, true))
             .chain(request.brokers.into_iter().map(|t| {
-                let known = t.registered_address.is_some() && !state.unregistered.contains(&t.pod);
+                let own = state.advertised_ip(&t.pod).map(|ip| format!("{ip}:10911"));
+                let known = own.is_some()
+                    && t.registered_address == own
+                    && !state.unregistered.contains(&t.pod);
                 (t.pod, known)
             }));
         targets
@@ -1127,6 +1145,7 @@ impl ClusterAdmin for FakeKube {
                         config_hash: Some(config_hash(file.as_bytes())),
                         version: Some("V4_9_8".to_owned()),
                         registered: registered && is_ready(pod),
+                        group_ips: state.registered_ips(&split_pod_name(&name).0),
                         values: state.values.get(&name).cloned().unwrap_or_default(),
                         replication,
                         ..ObservedServerStatus::default()

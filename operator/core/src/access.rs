@@ -1,7 +1,7 @@
 //! The addresses that clients outside of the Kubernetes cluster use. Name servers tell them to
 //! everybody who asks through their second port, and the brokers' own addresses to all others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Service;
 
@@ -33,6 +33,11 @@ pub fn addresses(
         let first = balancer.ingress.as_ref()?.first()?;
         first.ip.clone().or_else(|| first.hostname.clone())
     };
+    // A port that Kubernetes has refused leads to somebody else's Service.
+    let specs = services.iter().filter_map(|service| service.spec.as_ref());
+    let ports = specs.flat_map(|spec| spec.ports.iter().flatten());
+    let node_ports: BTreeSet<i32> = ports.filter_map(|port| port.node_port).collect();
+    let is_allocated = |port: i32| node_ports.contains(&port);
     let node = |pod: &str| observed.pod(pod).and_then(|pod| pod.node_ip.clone());
     let host = |pod: &str| access.host.clone().or_else(|| node(pod));
     let mut found = ExternalAddresses::default();
@@ -51,7 +56,9 @@ pub fn addresses(
         let standard = Some((BROKER_PORT, BROKER_GRPC_PORT));
         let name_server = |port| Some((port, port));
         let address = match (access.r#type, is_broker) {
-            (ExternalAccessType::NodePort, _) => host(pod).zip(numbered),
+            (ExternalAccessType::NodePort, _) => {
+                host(pod).zip(numbered.filter(|(port, _)| is_allocated(*port)))
+            }
             (ExternalAccessType::HostPort, true) => {
                 node(pod).zip(Some((BROKER_PORT, BROKER_GRPC_EXTERNAL_PORT)))
             }

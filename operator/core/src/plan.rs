@@ -4,7 +4,8 @@
 //! A plan has all objects to apply. Invariant: it restarts at most **one** pod of a group, and the
 //! next ones only when all pods are ready and registered again. Clusters with four groups or more
 //! restart brokers of several groups together. A change that is refused becomes a
-//! [`RejectedSpecChange`], whose message appears in a condition and an event.
+//! [`RejectedSpecChange`], whose message appears in a condition and an event. Every disruptive step
+//! has passed the rules in `gate`.
 //!
 //! Order of a rolling restart:
 //! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair
@@ -24,6 +25,7 @@
 
 mod dynamic_config;
 mod failover;
+mod gate;
 pub mod group;
 mod hibernate;
 pub mod lending;
@@ -41,6 +43,7 @@ pub use dynamic_config::recorded_keys;
 pub use failover::recorded_controllers;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use observed::{
     ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, ObservedRaftMember,
     ObservedRaftPeer, ObservedServerStatus, ObservedSlave, PodRestartUrgency, ReplicationStatus,
@@ -48,10 +51,11 @@ pub use observed::{
 pub use rebuild::REBUILD_REFUSED;
 pub(crate) use rebuild::stranded_remedy;
 pub use resize::QUORUM_AT_RISK;
-pub use security::effective_security;
+pub use security::{SECRET_NOT_USABLE, effective_security};
 pub use update::settings_version;
 
-use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup, ObservedRaftGroup, describe_lag};
+use self::gate::{GatedStep, SafetyGate, StepRisk};
+use self::group::{MAX_LAG_BYTES, ObservedBrokerGroup, describe_lag};
 use self::parallel_restart::{RestartCanaryStatus, RestartCandidate};
 use self::scaling::ScalingPlan;
 use crate::api::{BrokerStatusRole, ClusterMode};
@@ -298,7 +302,17 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     });
     scaling::lost::annotate(&cluster, observed, wanted_groups, &mut objects);
     let grow = keep_claims(&mut objects, observed, &mut refusals);
-    let configure = dynamic_config::configure(&cluster, &mut objects, observed);
+    refusals.extend(
+        observed
+            .unusable_tls_secret
+            .iter()
+            .map(|why| RejectedSpecChange {
+                reason: SECRET_NOT_USABLE,
+                message: why.clone(),
+            }),
+    );
+    let mut configure = dynamic_config::configure(&cluster, &mut objects, observed);
+    let unfenced = dynamic_config::hold_fences(&cluster, observed, &mut configure);
     let roll = plan_rolling_restart(&cluster, &objects, observed);
     let resizes = if staged.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
@@ -340,6 +354,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
                 .or(roll.waiting)
                 .or(rollout.waiting)
                 .or_else(|| scaling.waiting.clone())
+                .or(unfenced)
+                .or_else(|| observed.unusable_tls_secret.clone())
         },
         configure: if acts { configure } else { Vec::new() },
         grow,
@@ -397,7 +413,20 @@ fn keep_claims(
         let Some(name) = set.metadata.name.clone() else {
             continue;
         };
+        let smallest = smallest_claim(observed, &name);
         let Some(live) = observed.stateful_set(&name) else {
+            // Volumes that were kept grow like any others, and the status has their real size.
+            let claims = set
+                .spec
+                .iter_mut()
+                .flat_map(|s| &mut s.volume_claim_templates);
+            for claim in claims.flatten() {
+                let size = smaller(requested_size(claim), smallest);
+                let resources = claim.spec.as_mut().and_then(|spec| spec.resources.as_mut());
+                if let (Some(resources), Some(size)) = (resources, size) {
+                    resources.requests = Some([("storage".to_owned(), Quantity(size))].into());
+                }
+            }
             continue;
         };
         let claims = live.spec.as_ref();
@@ -408,11 +437,12 @@ fn keep_claims(
         let asked = spec.volume_claim_templates.take().unwrap_or_default();
         if let (Some(to), Some(from)) = (claim_size(&asked), claim_size(&there)) {
             let (bytes, now) = (size_bytes(&to), size_bytes(&from));
-            if bytes > now {
+            let least = smaller(Some(from.clone()), smallest).unwrap_or_default();
+            if bytes >= now && bytes > size_bytes(&least) {
                 grow.push(VolumeExpansion {
                     uid: live.metadata.uid.clone().unwrap_or_default(),
                     stateful_set: name,
-                    from,
+                    from: least,
                     to,
                     claims: asked,
                 });
@@ -430,6 +460,19 @@ fn keep_claims(
         spec.volume_claim_templates = Some(kept.collect());
     }
     grow
+}
+
+/// The size of the smallest existing claim of a StatefulSet.
+fn smallest_claim<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a String> {
+    let is_own = |pod: &str| pod.rsplit_once('-').is_some_and(|(owner, _)| owner == set);
+    let own = observed.claim_sizes.iter().filter(|(pod, _)| is_own(pod));
+    own.map(|(_, size)| size)
+        .min_by_key(|size| size_bytes(size))
+}
+
+fn smaller(size: Option<String>, other: Option<&String>) -> Option<String> {
+    let both = size.into_iter().chain(other.cloned());
+    both.min_by_key(|size| size_bytes(size))
 }
 
 /// The size in the claim templates of a StatefulSet.
@@ -539,6 +582,8 @@ fn plan_rolling_restart(
     let mut not_well: Option<String> = None;
     // A restart that would leave a group without a majority.
     let mut at_risk: Option<String> = None;
+    // A restart that would break another rule.
+    let mut held: Option<String> = None;
     // Kinds of pods that are unhealthy with the new settings. Restarting more of a kind would
     // spread the problem.
     let mut new_and_not_well: Vec<ClusterComponent> = Vec::new();
@@ -546,6 +591,7 @@ fn plan_rolling_restart(
     // An unhealthy pod, other than a broker that may be waiting for the name servers' new settings.
     let mut blocks_name_servers = false;
 
+    let gate = SafetyGate::new(cluster, observed);
     let (pods, groups) = restart_order(cluster, observed);
     for wanted in pods {
         let name = &wanted.pod;
@@ -569,7 +615,11 @@ fn plan_rolling_restart(
             || configured_role(cluster, wanted.group, wanted.ordinal)
                 == Some(BrokerStatusRole::Master);
         let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
-        let why = outdated(objects, pod, &revision).or_else(asked);
+        let moved =
+            || stale_address(observed, pod).map(|_| "its Service has a new address".to_owned());
+        let why = outdated(objects, pod, &revision)
+            .or_else(asked)
+            .or_else(moved);
         // A broker that is behind serves nobody. If it has to restart anyway, pods before it need
         // not wait for it.
         if let Err(unwell) = &well
@@ -602,12 +652,13 @@ fn plan_rolling_restart(
             });
             continue;
         }
-        let risk = group.and_then(|group| match cluster.mode {
-            ClusterMode::DLedger => quorum_blocker(group, &wanted, pod),
-            _ => failover::restart_blocker(group, pod),
-        });
-        if let Some(risk) = risk {
-            at_risk.get_or_insert(risk);
+        if group.is_some()
+            && let Err(blocker) = gate.check(GatedStep::RestartBroker(&wanted, pod))
+        {
+            match blocker.risk {
+                StepRisk::Quorum => at_risk.get_or_insert(blocker.why),
+                _ => held.get_or_insert(blocker.why),
+            };
             continue;
         }
         let restart = PodRestart {
@@ -672,10 +723,11 @@ fn plan_rolling_restart(
     let is_idle = roll.restart.is_none() && on_its_way.is_none();
     let is_free = is_idle && not_well.is_none();
     if is_idle && !blocks_name_servers && name_server.is_some() {
-        not_well = failover::name_server_blocker(cluster, observed, &roll.outdated);
+        let passed = gate.check(GatedStep::RestartNameServer(&roll.outdated));
+        not_well = passed.err().map(|blocker| blocker.why);
         roll.restart = name_server.filter(|_| not_well.is_none());
     } else if is_free && !brokers.is_empty() {
-        let mut chosen = parallel_restart::choose(cluster, observed, brokers, proven).into_iter();
+        let mut chosen = parallel_restart::choose(cluster, &gate, brokers, proven).into_iter();
         roll.restart = chosen.next();
         roll.parallel_restarts = chosen.collect();
     }
@@ -684,43 +736,9 @@ fn plan_rolling_restart(
     roll.waiting = match (on_its_way, at_risk) {
         // If a pod is missing for long, the message also says how many members are left.
         (Some(way), Some(risk)) => Some(format!("{way}; {risk}")),
-        (way, risk) => way.or(risk).or(not_well),
+        (way, risk) => way.or(risk).or(not_well).or(held),
     };
     roll
-}
-
-/// Why a restart must wait so that a dledger group keeps a majority of members that are up and
-/// caught up. A member that does not count towards the majority now may restart at any time. If no
-/// leader answers, only a member that is not ready may restart.
-fn quorum_blocker(
-    group: &ObservedBrokerGroup,
-    wanted: &DesiredPod,
-    pod: &ObservedPod,
-) -> Option<String> {
-    let Some(elected) = &group.elected else {
-        let members = group.brokers.len();
-        return pod.ready.then(|| {
-            format!(
-                "{} is not restarted: without an answer from the leader of {} it is unknown how many of its {members} members are up and caught up, and {} are needed",
-                wanted.pod,
-                group.name,
-                ObservedRaftGroup::quorum(members)
-            )
-        });
-    };
-    let id = names::member_id(wanted.ordinal);
-    if !elected.active.contains(&id) {
-        return None;
-    }
-    let (left, needed) = elected.quorum_without(&id);
-    (left < needed).then(|| {
-        format!(
-            "{} is not restarted: {left} of the {} members of {} would be up and caught up without it, and {needed} are needed",
-            wanted.pod,
-            elected.voters.len(),
-            group.name
-        )
-    })
 }
 
 /// The revision that pods should have; `None` until Kubernetes has processed the last change.
@@ -749,7 +767,7 @@ pub struct UnhealthyPod {
 pub enum PodAvailability {
     /// The pod does not exist, or it is stopping.
     Away,
-    /// Kubernetes reports that it is not ready, so it serves nobody.
+    /// It is not ready, or clients cannot reach it, so it serves nobody.
     Nothing,
     /// It follows its master and is behind, so nobody depends on it.
     Behind,
@@ -797,6 +815,11 @@ pub fn check_healthy(
         return PodAvailability::Unknown
             .because(format!("{name} is ready but does not answer the operator"));
     };
+    if let Some(old) = stale_address(observed, pod) {
+        return PodAvailability::Nothing.because(format!(
+            "{name} gives clients the address {old}, which its Service no longer has"
+        ));
+    }
     if wanted.component == ClusterComponent::Broker && !server.registered {
         return PodAvailability::Unknown.because(if observed.broker_ips.contains_key(name) {
             format!("{name} is not registered with every name server yet")
@@ -808,6 +831,16 @@ pub fn check_healthy(
         Some(group) if group.brokers.len() > 1 => check_in_sync(wanted, &server.replication, group),
         _ => Ok(()),
     }
+}
+
+/// The IP under which a broker registers, if its Service was made again with another one. A broker
+/// looks its address up only when it starts.
+fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option<&'a String> {
+    let listed = &pod.server.as_ref().filter(|_| pod.ready)?.group_ips;
+    if listed.contains(observed.broker_ips.get(&pod.name)?) {
+        return None;
+    }
+    (listed.iter()).find(|ip| observed.broker_ips.values().all(|own| own != *ip))
 }
 
 /// Whether a broker of a group with copies has what the others have.

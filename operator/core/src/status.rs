@@ -141,7 +141,12 @@ pub fn status(
 
     let rolls = is_rolling(plan, previous);
     let planned = rolls && is_planned(cluster, observed, &unwell, &waiting, previous, now);
-    let ready = ready_condition(&unwell, planned, name_servers, brokers);
+    let ready = if unwell.is_empty() && !groups.iter().any(|g| g.takes_messages(observed)) {
+        let message = "no master takes messages: all are fenced (spec.broker.fenced), read-only (brokerPermission), or not opened yet";
+        ConditionUpdate::new(READY, false, "NoWritableBroker", message)
+    } else {
+        ready_condition(&unwell, planned, name_servers, brokers)
+    };
     let scale_in = scale_in::scale_in_status(plan, previous, now);
     let progressing = progressing_condition(plan, scale_in.as_ref(), rolls);
 

@@ -26,7 +26,7 @@ use crate::api::{
     RocketUser, RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
-use crate::plan::scaling::{FIFO, TopicSummary};
+use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
 use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition, list};
 
 /// Topics, consumer groups or users of a broker, by name.
@@ -119,7 +119,7 @@ impl MetadataCustomResource for RocketTopic {
         });
         let cleanup = spec.cleanup_policy.map(|policy| match policy {
             CleanupPolicy::Delete => DELETE,
-            CleanupPolicy::Compaction => "COMPACTION",
+            CleanupPolicy::Compaction => COMPACTION,
         });
         let patch = MetadataPatch::Topic(TopicPatch {
             queues: spec.queues,
@@ -333,8 +333,9 @@ impl BrokerGroupMetadata {
 /// Ordered topics stay only where they are, because with more queues a key goes to another queue.
 /// `rebalanced` are those that the user wants on all broker groups.
 pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]) {
-    let tables = brokers.iter().filter(|broker| !broker.leaves);
-    let rows = tables.flat_map(|broker| broker.table.iter().flatten());
+    let rows = brokers
+        .iter()
+        .flat_map(|broker| broker.table.iter().flatten());
     let ordered: BTreeSet<String> = rows
         .filter(|(name, row)| is_ordered(row) && !rebalanced.contains(name))
         .map(|(name, _)| name.clone())
@@ -350,6 +351,13 @@ pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[Str
 fn is_ordered(row: &BrokerMetadataEntry) -> bool {
     row.as_topic()
         .is_some_and(|topic| TopicSummary::from(topic).ordered)
+}
+
+/// Whether the creation of an ordered topic has to wait. A group that does not answer may have it
+/// already, and then more queues would move its keys.
+fn awaits_all_groups(declaration: &DesiredMetadata, brokers: &[BrokerGroupMetadata]) -> bool {
+    brokers.iter().any(|broker| broker.table.is_err())
+        && is_ordered(&declaration.patch.apply(&declaration.name, None, None))
 }
 
 /// What has to be done.
@@ -401,7 +409,8 @@ pub fn plan(
             let before = table.get(*name);
             // Until a group is gone, consumers read from it.
             let is_left_out = broker.leaves && kind != MetadataResourceKind::User
-                || broker.without.contains(*name);
+                || broker.without.contains(*name)
+                || awaits_all_groups(owner, brokers);
             let is_impossible = owner.lacks_password()
                 && (before.is_none() || owner.problem.is_some())
                 || owner.patch.conflicting_cleanup_policy(before).is_some();
@@ -542,6 +551,7 @@ pub fn status(
     if let Some(secret) = &declaration.secret {
         left.push(format!("its password is in the Secret {secret}"));
     }
+    let is_held = awaits_all_groups(declaration, brokers);
     let brokers: Vec<&BrokerGroupMetadata> =
         brokers.iter().filter(|broker| !broker.leaves).collect();
     let mut without = Vec::new();
@@ -556,6 +566,12 @@ pub fn status(
         };
         if broker.without.contains(name) {
             without.push(own.clone());
+            continue;
+        }
+        if is_held && before.is_none() {
+            waits.push(format!(
+                "{own} gets an ordered topic only while all groups answer"
+            ));
             continue;
         }
         if let Some(there) = declaration.patch.conflicting_cleanup_policy(before) {

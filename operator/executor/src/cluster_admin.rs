@@ -453,6 +453,11 @@ impl RemotingClusterAdmin {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
             registered: !listed.is_empty() && listed.iter().all(expected),
+            group_ips: (tables.iter())
+                .filter_map(|table| table.broker_addr_table.get(&target.broker_name))
+                .flat_map(|group| group.broker_addrs.values())
+                .map(|address| ip_of(address).to_owned())
+                .collect(),
             broker_id: listed.first().copied().flatten(),
             not_ready: runtime.not_ready,
             uses_pod_ip: (config.values.get("brokerIP2"))

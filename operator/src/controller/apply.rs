@@ -19,7 +19,8 @@ use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::DesiredKubeObjects;
-use operator_core::plan::PodRestart;
+use operator_core::names;
+use operator_core::plan::{PodRestart, RejectedSpecChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -29,16 +30,23 @@ use super::snapshot::{ClusterSnapshot, OwnedKubeObjects};
 use crate::controller::context::{FIELD_MANAGER, KubeObjectKey, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
-/// Applies all objects but the console's, and returns the names of the StatefulSets that changed.
-/// StatefulSets come last, because their pods need the service account, the configuration and the
-/// Services.
+/// Applies all objects but the console's. Returns the names of the StatefulSets that changed, and
+/// the refusals of objects that no server needs. StatefulSets come last, because their pods need
+/// the service account, the configuration and the Services.
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &DesiredKubeObjects,
     seen: &ClusterSnapshot,
-) -> Result<BTreeSet<String>, Error> {
-    futures::try_join!(
+) -> Result<(BTreeSet<String>, Vec<RejectedSpecChange>), Error> {
+    let console = names::console(&cluster.name_any());
+    let is_for_people = |service: &Service| {
+        let name = service.name_any();
+        name == console || name.ends_with(&names::external(""))
+    };
+    let (optional, needed): (Vec<_>, Vec<_>) =
+        objects.services.iter().cloned().partition(is_for_people);
+    let (.., services, budgets, policies) = futures::try_join!(
         apply_all(
             context,
             cluster,
@@ -46,27 +54,60 @@ pub(super) async fn apply(
             &seen.service_accounts,
         ),
         apply_all(context, cluster, &objects.config_maps, &seen.config_maps),
-        apply_all(context, cluster, &objects.services, &seen.services),
-        apply_all(
+        apply_all(context, cluster, &needed, &seen.services),
+        apply_optional(context, cluster, &optional, &seen.services),
+        apply_optional(
             context,
             cluster,
             &objects.pod_disruption_budgets,
             &seen.pod_disruption_budgets,
         ),
-        apply_all(
+        apply_optional(
             context,
             cluster,
             &objects.network_policies,
             &seen.network_policies,
         ),
     )?;
-    apply_all(
+    let changed = apply_all(
         context,
         cluster,
         &objects.stateful_sets,
         &seen.stateful_sets,
     )
-    .await
+    .await?;
+    Ok((changed, [services, budgets, policies].concat()))
+}
+
+/// Applies objects without which the servers run, too. One that is refused holds nothing else back.
+async fn apply_optional<K: ManagedResource>(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    objects: &[K],
+    children: &OwnedKubeObjects,
+) -> Result<Vec<RejectedSpecChange>, Error> {
+    let applied: Vec<_> = (objects.iter())
+        .map(|object| apply_one(context, cluster, object, children))
+        .collect();
+    let results: Vec<_> = stream::iter(applied)
+        .buffered(APPLY_CONCURRENCY)
+        .collect()
+        .await;
+    let mut refusals = Vec::new();
+    for error in results.into_iter().filter_map(Result::err) {
+        if !error.is_permanent() {
+            return Err(error);
+        }
+        let mut message = error.to_string();
+        if message.contains("nodePort") {
+            message.push_str(". Remedy: free the port, or choose another spec.access.firstPort");
+        }
+        refusals.push(RejectedSpecChange {
+            reason: "ObjectRefused",
+            message,
+        });
+    }
+    Ok(refusals)
 }
 
 /// Applies the Deployment and the Ingress of the console.

@@ -371,9 +371,21 @@ async fn observe(
     let packed = changes.and_then(|_| read.pack());
     let mut seen = read.into_snapshot(validated, &context.admin);
     seen.observed.rolls = rolls;
-    seen.servers = secrets::cluster_admin(context, cluster, validated, &seen.observed).await?;
+    let servers = secrets::cluster_admin(context, cluster, validated, &seen.observed).await;
+    let new_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
+    seen.servers = match servers {
+        // The plan then keeps TLS as it is. If the servers have this Secret, it fails again.
+        Err(error) if matches!(&error, Error::Secret { name, .. } if Some(name) == new_secret) => {
+            seen.observed.unusable_tls_secret = Some(error.to_string());
+            secrets::cluster_admin(context, cluster, validated, &seen.observed).await?
+        }
+        servers => servers?,
+    };
     drop(slot);
-    if let Some(packed) = packed {
+    if seen.observed.unusable_tls_secret.is_some() {
+        // No watch reports a Secret.
+        context.snapshots.invalidate(namespace, name);
+    } else if let Some(packed) = packed {
         let known = CompressedClusterSnapshot::new(packed, &seen.servers);
         context.snapshots.insert(namespace, name, changes, &known);
     }
@@ -411,11 +423,12 @@ async fn execute(
     plan: &ReconcilePlan,
     seen: &ClusterSnapshot,
 ) -> Result<ReconcilePlanOutcome, Error> {
-    let changed = apply::apply(context, cluster, &plan.objects, seen).await?;
+    let (changed, refused) = apply::apply(context, cluster, &plan.objects, seen).await?;
     let mut done = ReconcilePlanOutcome {
         requests: operator_executor::execute(&*seen.servers, plan, &seen.observed).await,
         ..ReconcilePlanOutcome::default()
     };
+    done.requests.refusals.extend(refused);
     for event in &done.requests.events {
         let (about, kind) = (reference(cluster), EventType::Normal);
         context

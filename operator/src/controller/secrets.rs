@@ -2,6 +2,7 @@
 //!
 //! A Secret that exists is used as it is, whoever made it. So nothing that happens to the status or
 //! to the operator changes a password. Only certificates that the operator made itself are renewed.
+//! Its Secrets stay as long as the brokers' volumes do, whose users are encrypted with them.
 
 mod authority;
 
@@ -10,11 +11,11 @@ use std::sync::{Arc, Mutex};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Resource, ResourceExt};
-use operator_core::api::RocketCluster;
-use operator_core::build::{LABEL_CLUSTER, labels};
+use operator_core::api::{RocketCluster, VolumeRetentionPolicy};
+use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY, labels};
 use operator_core::names;
 use operator_core::plan::{ObservedCluster, effective_security};
 use operator_core::security::{self, SecretData};
@@ -311,8 +312,10 @@ impl SecretReconciler<'_> {
         kind: &str,
         make: impl FnOnce() -> Result<SecretData, Error>,
     ) -> Result<Option<SecretData>, Error> {
-        if let Some(found) = read(&self.api, name).await? {
-            return Ok(Some(found));
+        let found = self.api.get_opt(name).await;
+        if let Some(found) = found.during(|| format!("read Secret {name}"))? {
+            self.set_owners(&found).await?;
+            return Ok(Some(contents(&found)));
         }
         if self.validated.paused {
             return Ok(None);
@@ -321,13 +324,39 @@ impl SecretReconciler<'_> {
             name: Some(name.to_owned()),
             namespace: Some(self.validated.namespace.clone()),
             labels: Some(labels(self.validated, None, None)),
-            owner_references: self
-                .cluster
-                .controller_owner_ref(&())
-                .map(|owner| vec![owner]),
+            owner_references: Some(self.owners()),
             ..ObjectMeta::default()
         };
         create(&self.api, metadata, kind, make()?).await.map(Some)
+    }
+
+    /// Kubernetes deletes a Secret with its owner.
+    fn owners(&self) -> Vec<OwnerReference> {
+        let policy = self.validated.broker.storage.when_deleted;
+        let owner = self.cluster.controller_owner_ref(&());
+        Vec::from_iter(owner.filter(|_| policy == VolumeRetentionPolicy::Delete))
+    }
+
+    /// Lets a Secret that the operator made follow `storage.whenDeleted` of the brokers.
+    async fn set_owners(&self, secret: &Secret) -> Result<(), Error> {
+        let label = |key: &str| secret.labels().get(key).map(String::as_str);
+        let is_ours = label(LABEL_CLUSTER) == Some(self.validated.name.as_str())
+            && label(LABEL_MANAGED_BY) == Some(MANAGED_BY);
+        let kind = RocketCluster::kind(&());
+        let others = secret.owner_references().iter().filter(|o| o.kind != kind);
+        let owners: Vec<OwnerReference> = others.cloned().chain(self.owners()).collect();
+        if !is_ours || self.validated.paused || owners == secret.owner_references() {
+            return Ok(());
+        }
+        let metadata = ObjectMeta {
+            owner_references: Some(owners),
+            resource_version: secret.resource_version(),
+            ..ObjectMeta::default()
+        };
+        let (name, data) = (secret.name_any(), SecretData::new());
+        patch(&self.api, &name, &metadata, &data, &[])
+            .await
+            .map(drop)
     }
 
     /// Whether the operator made this Secret.

@@ -10,7 +10,9 @@ use flate2::Compression;
 use flate2::read::ZlibDecoder;
 use flate2::write::ZlibEncoder;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, ContainerStatus, PersistentVolumeClaim, Pod, Service, ServiceAccount,
+};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -19,14 +21,14 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::access::{self};
 use operator_core::build::{
-    ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, ClusterComponent, LABEL_CLUSTER,
-    LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY, REBUILD_ACCEPT_LOSS, enforces_auth,
-    password_rotation_of, tls_of,
+    ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, CLAIM, ClusterComponent,
+    LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY, REBUILD_ACCEPT_LOSS,
+    enforces_auth, password_rotation_of, tls_of,
 };
 use operator_core::names;
 use operator_core::plan::{
     ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency,
-    recorded_keys,
+    recorded_keys, requested_size,
 };
 use operator_core::validate::ValidatedClusterSpec;
 use operator_executor::{ClusterAdmin, with_existing_brokers};
@@ -71,6 +73,7 @@ pub(super) struct LiveKubeObjects {
     deployments: Vec<Deployment>,
     ingresses: OwnedKubeObjects,
     pods: Vec<Pod>,
+    claim_sizes: BTreeMap<String, String>,
 }
 
 /// The same in a tenth of the memory, for clusters that nobody changes.
@@ -116,6 +119,7 @@ pub(super) async fn read(
         deployments,
         ingresses,
         pods,
+        claim_sizes,
     ) = futures::try_join!(
         metadata::<ServiceAccount>(context, cluster),
         list::<ConfigMap>(context, cluster),
@@ -126,6 +130,7 @@ pub(super) async fn read(
         if_allowed(cluster, list::<Deployment>(context, cluster)),
         if_allowed(cluster, metadata::<Ingress>(context, cluster)),
         list::<Pod>(context, cluster),
+        claim_sizes(context, cluster),
     )?;
     Ok(LiveKubeObjects {
         service_accounts,
@@ -137,7 +142,27 @@ pub(super) async fn read(
         deployments: retain_owned(cluster, deployments),
         ingresses,
         pods,
+        claim_sizes,
     })
+}
+
+/// The size that each volume claim asks for, by pod. Claims have only the labels of selectors.
+async fn claim_sizes(
+    context: &ReconcileContext,
+    cluster: &ValidatedClusterSpec,
+) -> Result<BTreeMap<String, String>, Error> {
+    let api: Api<PersistentVolumeClaim> =
+        Api::namespaced(context.client.clone(), &cluster.namespace);
+    let of_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
+    let claims = api.list(&of_cluster).await;
+    let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
+    let size = |claim: &PersistentVolumeClaim| {
+        let name = claim.name_any();
+        let pod = name.strip_prefix(CLAIM)?.strip_prefix('-')?;
+        let size = requested_size(claim).filter(|_| claim.metadata.deletion_timestamp.is_none())?;
+        Some((pod.to_owned(), size))
+    };
+    Ok(claims.items.iter().filter_map(size).collect())
 }
 
 fn retain_owned<K: Resource>(cluster: &ValidatedClusterSpec, mut objects: Vec<K>) -> Vec<K> {
@@ -190,6 +215,8 @@ impl LiveKubeObjects {
                 .find(|o| o.name_any() == names::console(&cluster.name))
                 .map(|deployment| observed_console(deployment, pods)),
             broker_ips,
+            claim_sizes: self.claim_sizes,
+            unusable_tls_secret: None,
             dynamic_keys,
             config_files: self
                 .config_maps

@@ -3,6 +3,7 @@
 mod failover;
 mod fleet;
 mod nodes;
+mod recovery;
 mod scaling;
 mod security;
 mod simulation;

@@ -163,6 +163,12 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
 pub const PERMISSION: &str = "brokerPermission";
 pub const PERM_READ_ONLY: &str = "4";
 
+/// Whether a broker with this value of [`PERMISSION`] takes messages. By default it does.
+pub(crate) fn allows_writes(permission: Option<&String>) -> bool {
+    let permission = permission.and_then(|text| text.trim().parse::<i32>().ok());
+    permission.is_none_or(|bits| bits & protocol::body::PERM_WRITE != 0)
+}
+
 const SLAVE_READ: &str = "slaveReadEnable";
 
 /// The first members of a group. Later members are added and removed by requests to the leader, so

@@ -24,11 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use ::config::properties::{DYNAMIC_MARK, config_hash};
 pub use backup::{GROUPS_KEY, MEMBERS_KEY};
-pub(crate) use config::with_dynamic_part;
 pub use config::{
     PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, name_server_conf, raft_address,
     write_properties,
 };
+pub(crate) use config::{allows_writes, with_dynamic_part};
 pub use failover::{
     CONTROLLER_ADDRESSES, CONTROLLER_PEERS, ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE,
 };

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::failover::changes_mode;
+use super::gate::{GatedStep, SafetyGate};
 use super::{BrokerConfigUpdate, ObservedCluster, desired_pods};
 use crate::build::{
-    ANNOTATION_DYNAMIC_KEYS, ClusterComponent, DesiredKubeObjects, broker_dynamic, dynamic_keys,
-    set_dynamic_keys,
+    ANNOTATION_DYNAMIC_KEYS, ClusterComponent, DesiredKubeObjects, PERMISSION, allows_writes,
+    broker_dynamic, dynamic_keys, set_dynamic_keys,
 };
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
@@ -92,6 +93,27 @@ pub(super) fn configure(
         }
     }
     told
+}
+
+/// Takes the changes that end a broker's sends out of `updates` while they have to wait, and says
+/// what the first one waits for.
+pub(super) fn hold_fences(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    updates: &mut Vec<BrokerConfigUpdate>,
+) -> Option<String> {
+    let gate = SafetyGate::new(cluster, observed);
+    let mut waiting = None;
+    updates.retain_mut(|update| {
+        if !allows_writes(update.changes.get(PERMISSION))
+            && let Err(blocker) = gate.check(GatedStep::Fence(&update.pod))
+        {
+            update.changes.remove(PERMISSION);
+            waiting.get_or_insert(blocker.why);
+        }
+        !update.changes.is_empty()
+    });
+    waiting
 }
 
 /// The keys that are listed in a ConfigMap.

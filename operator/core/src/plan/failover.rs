@@ -13,12 +13,13 @@
 
 use protocol::controller::MemberStatus;
 
-use super::group::ObservedBrokerGroup;
+use super::gate::{GatedStep, SafetyGate};
+use super::group::{ObservedBrokerGroup, ObservedReplica};
 use super::update::build_effective;
 use super::{
-    DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, PlannedMembershipChange,
-    PlannedMembershipStep, PodRestart, RejectedSpecChange, check_healthy, desired_pods,
-    plan_rolling_restart, target_revision,
+    DesiredPod, ObservedCluster, ObservedPod, PlannedMembershipChange, PlannedMembershipStep,
+    PodRestart, RejectedSpecChange, check_healthy, desired_pods, plan_rolling_restart,
+    target_revision,
 };
 use crate::api::DataDurability;
 use crate::build::failover::noted_stage;
@@ -275,18 +276,13 @@ pub(super) fn mode_restarts(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Vec<PodRestart> {
+    let gate = SafetyGate::new(cluster, observed);
     let restart = |wanted: DesiredPod| {
         let pod = observed.pod(&wanted.pod)?;
         if pod.terminating || !changes_mode(cluster, &wanted, pod) {
             return None;
         }
-        if cluster.failover.stage(wanted.group) == FailoverStage::Leaving {
-            // Otherwise this slave may be the next master.
-            let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
-            group
-                .master
-                .filter(|master| *master == names::broker_pod(&cluster.name, wanted.group, 0))?;
-        }
+        gate.check(GatedStep::ChangeMode(&wanted)).ok()?;
         let is_on = cluster.failover.applies_to(wanted.group, wanted.ordinal);
         Some(PodRestart {
             evict: false,
@@ -299,39 +295,6 @@ pub(super) fn mode_restarts(
     };
     let pods = desired_pods(cluster).into_iter();
     pods.filter_map(restart).collect()
-}
-
-/// Why a ready broker must not stop now. Without the controller, a master cannot be replaced, and
-/// it waits for a slave that is gone.
-pub(super) fn restart_blocker(group: &ObservedBrokerGroup, pod: &ObservedPod) -> Option<String> {
-    let failover = group.failover.as_ref()?;
-    (pod.ready && !failover.has_controller).then(|| {
-        format!(
-            "{} is not restarted: {} has no master that reaches a majority of the name servers",
-            pod.name, group.name
-        )
-    })
-}
-
-/// Why a healthy name server must not stop now: another one that has restarted is ready, but it has
-/// not joined the controller again. `outdated` ones may not have a controller yet.
-pub(super) fn name_server_blocker(
-    cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
-    outdated: &[OutdatedPod],
-) -> Option<String> {
-    // Without a leader there is no majority to keep.
-    let (joined, _) = observed.controller()?;
-    let missing = (0..cluster.failover.controllers?)
-        .filter_map(|ordinal| observed.pod(&names::name_server_pod(&cluster.name, ordinal)))
-        .filter(|pod| !pod.ignored && outdated.iter().all(|old| old.pod != pod.name))
-        // One that asks for a user cannot join those that have none yet.
-        .filter(|pod| pod.signs.is_some() == joined.signs.is_some())
-        .find(|pod| pod.server.as_ref().is_none_or(|s| s.controller.is_none()))?;
-    Some(format!(
-        "{} has not joined the controller yet",
-        missing.name
-    ))
 }
 
 fn promotion(
@@ -351,21 +314,29 @@ fn promotion(
     })
 }
 
-/// Lets the master of a group hand over to a healthy slave that stays and takes messages, if there
-/// is one.
+/// A healthy slave or follower that stays and takes messages.
+pub(super) fn successor<'a>(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: &'a ObservedBrokerGroup,
+) -> Option<&'a ObservedReplica> {
+    group.brokers.iter().find(|broker| {
+        broker.in_sync == Some(true)
+            && group.master.as_ref() != Some(&broker.pod)
+            && broker.ordinal < cluster.broker.replicas_per_group
+            && !cluster.broker.fenced.contains(&broker.pod)
+            && observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
+    })
+}
+
+/// Lets the master of a group hand over to its [`successor`], if there is one.
 pub(super) fn switchover(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
     why: &str,
 ) -> Option<PlannedMembershipStep> {
-    let successor = group.brokers.iter().find(|broker| {
-        broker.in_sync == Some(true)
-            && group.master.as_ref() != Some(&broker.pod)
-            && broker.ordinal < cluster.broker.replicas_per_group
-            && !cluster.broker.fenced.contains(&broker.pod)
-            && observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
-    })?;
+    let successor = successor(cluster, observed, group)?;
     promotion(observed, group, &successor.pod, why)
 }
 

@@ -7,7 +7,7 @@ use protocol::controller::{GroupState, MemberActivity, MemberId, MemberStatus};
 
 use super::{ObservedCluster, ObservedPod, ObservedRaftMember, ReplicationStatus};
 use crate::api::{BrokerStatusRole, ClusterMode};
-use crate::build::configured_role;
+use crate::build::{PERMISSION, allows_writes, configured_role};
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
@@ -129,6 +129,20 @@ impl ObservedBrokerGroup {
     /// One of its brokers.
     pub fn broker(&self, ordinal: i32) -> Option<&ObservedReplica> {
         self.brokers.iter().find(|b| b.ordinal == ordinal)
+    }
+
+    /// Whether it has a master that clients find and that is not read-only.
+    pub fn takes_messages(&self, observed: &ObservedCluster) -> bool {
+        let master = self.master.as_ref().and_then(|pod| observed.pod(pod));
+        let report = master.and_then(|pod| pod.server.as_ref());
+        report.is_some_and(|s| s.registered && allows_writes(s.values.get(PERMISSION)))
+    }
+
+    /// The pod of the first of these ordinals that is not known to have caught up.
+    pub(super) fn first_behind(&self, ordinals: &[i32]) -> Option<&str> {
+        (self.brokers.iter())
+            .find(|b| ordinals.contains(&b.ordinal) && b.in_sync != Some(true))
+            .map(|b| b.pod.as_str())
     }
 
     fn replica_state(&self, cluster: &ValidatedClusterSpec, ordinal: i32) -> ObservedReplica {

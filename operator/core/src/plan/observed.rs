@@ -33,6 +33,10 @@ pub struct ObservedCluster {
     pub name_server_ip: Option<String>,
     /// ClusterIP of each broker's Service, by pod.
     pub broker_ips: BTreeMap<String, String>,
+    /// The size that each existing volume claim asks for, by pod, also if the pod is not wanted.
+    pub claim_sizes: BTreeMap<String, String>,
+    /// Why the TLS Secret of the spec cannot be used, if no server has it yet.
+    pub unusable_tls_secret: Option<String>,
     /// Keys that were set in running brokers, by StatefulSet, as stored in its ConfigMap.
     pub dynamic_keys: BTreeMap<String, BTreeSet<String>>,
     /// The configuration files in each ConfigMap.
@@ -185,6 +189,8 @@ pub struct ObservedServerStatus {
     /// Whether every name server lists the broker with its address, and with the right id if the
     /// ordinal determines the id.
     pub registered: bool,
+    /// The IPs that any name server lists for the brokers of its group.
+    pub group_ips: BTreeSet<String>,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
     /// The reason that it gives for not being ready.

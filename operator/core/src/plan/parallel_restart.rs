@@ -5,10 +5,10 @@
 //! a bad change stops there. Clients can always send to every topic, except to those that only one
 //! group has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use super::scaling::{MasterMetadataInventories, masters};
-use super::{ObservedCluster, PodRestart};
+use super::PodRestart;
+use super::gate::{GatedStep, SafetyGate};
 use crate::api::ClusterMode;
 use crate::build::disruption_budget::budget_of;
 use crate::validate::ValidatedClusterSpec;
@@ -45,7 +45,7 @@ pub(super) struct RestartCanaryStatus {
 /// it. Each group has one candidate at most.
 pub(super) fn choose(
     cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
+    gate: &SafetyGate<'_>,
     candidates: Vec<RestartCandidate>,
     proven: RestartCanaryStatus,
 ) -> Vec<PodRestart> {
@@ -53,8 +53,7 @@ pub(super) fn choose(
         max_unavailable_groups(cluster),
         fraction_of_groups(cluster, GROUPS_PER_MASTER_RESTART),
     );
-    let known = masters(cluster, observed);
-    let mut topics = TopicAvailability::of(cluster, &known);
+    let mut interrupted = Vec::new();
     let (mut masters, mut slaves) = (0, 0);
     let mut chosen = Vec::new();
     let mut used_budgets = BTreeSet::new();
@@ -66,17 +65,21 @@ pub(super) fn choose(
         };
         // A synchronous master refuses messages while its slave is away.
         let interrupts = next.is_master || cluster.mode == ClusterMode::MasterSlaveSync;
+        let step = GatedStep::RestartInParallel {
+            group: next.group,
+            others: &interrupted,
+        };
         let budget = budget_of(cluster, next.group);
         let may_go = (*count == 0 || is_proven && *count < limit)
             && !used_budgets.contains(&budget)
-            && (!interrupts || topics.can_spare(next.group));
+            && (!interrupts || gate.check(step).is_ok());
         if !chosen.is_empty() && !may_go {
             continue;
         }
         *count += 1;
         used_budgets.insert(budget);
         if interrupts {
-            topics.mark_unavailable(next.group);
+            interrupted.push(next.group);
         }
         chosen.push(next.restart);
         if chosen.len() == most {
@@ -84,64 +87,4 @@ pub(super) fn choose(
         }
     }
     chosen
-}
-
-/// Where clients can send messages.
-struct TopicAvailability<'a> {
-    /// The topics of each group that takes messages.
-    of_groups: BTreeMap<i32, Vec<&'a str>>,
-    /// The number of groups that take messages of a topic. Topics that only one group has are left
-    /// out.
-    groups: BTreeMap<&'a str, usize>,
-    /// All masters have told their topics.
-    is_complete: bool,
-    /// No group has been taken away yet.
-    is_whole: bool,
-}
-
-impl<'a> TopicAvailability<'a> {
-    fn of(cluster: &ValidatedClusterSpec, known: &'a MasterMetadataInventories) -> Self {
-        let broker = &cluster.broker;
-        let open = known.iter().filter(|(group, (pod, _))| {
-            !broker.closed.contains_key(group) && !broker.fenced.contains(pod)
-        });
-        let of_groups: BTreeMap<i32, Vec<&str>> = open
-            .map(|(group, (_, inventory))| {
-                let topics = inventory.topics.iter();
-                let writable = topics.filter(|(_, topic)| topic.write_queues > 0);
-                (*group, writable.map(|(name, _)| name.as_str()).collect())
-            })
-            .collect();
-        let mut groups: BTreeMap<&str, usize> = BTreeMap::new();
-        for topic in of_groups.values().flatten() {
-            *groups.entry(topic).or_default() += 1;
-        }
-        groups.retain(|_, count| *count > 1);
-        Self {
-            of_groups,
-            groups,
-            is_complete: (0..broker.groups).all(|group| known.contains_key(&group)),
-            is_whole: true,
-        }
-    }
-
-    fn topics_of(&self, group: i32) -> Vec<&'a str> {
-        self.of_groups.get(&group).cloned().unwrap_or_default()
-    }
-
-    /// Whether every topic is left in another group.
-    fn can_spare(&self, group: i32) -> bool {
-        let topics = self.topics_of(group);
-        let mut counts = topics.iter().filter_map(|topic| self.groups.get(topic));
-        self.is_whole || self.is_complete && counts.all(|count| *count > 1)
-    }
-
-    fn mark_unavailable(&mut self, group: i32) {
-        self.is_whole = false;
-        for topic in self.topics_of(group) {
-            if let Some(count) = self.groups.get_mut(topic) {
-                *count -= 1;
-            }
-        }
-    }
 }

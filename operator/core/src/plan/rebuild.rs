@@ -11,13 +11,12 @@
 
 use std::collections::BTreeSet;
 
-use super::group::ObservedBrokerGroup;
+use super::gate::{GatedStep, SafetyGate};
 use super::{
-    DesiredPod, ObservedCluster, ObservedPod, PodAvailability, PodRestart, RejectedSpecChange,
-    RollingRestartPlan, check_healthy, desired_pods, failover, quorum_blocker, target_revision,
+    ObservedCluster, ObservedPod, PodRestart, RejectedSpecChange, RollingRestartPlan, desired_pods,
+    target_revision,
 };
-use crate::api::BrokerStatusRole;
-use crate::build::{ANNOTATION_REBUILD, ClusterComponent, REBUILD_ACCEPT_LOSS};
+use crate::build::{ANNOTATION_REBUILD, REBUILD_ACCEPT_LOSS};
 use crate::validate::ValidatedClusterSpec;
 
 /// Reason of a condition: a broker keeps its volume although a user asked for an empty one.
@@ -49,21 +48,18 @@ pub(super) fn decide(
     if asked.is_empty() {
         return rebuilds;
     }
-    let all = desired_pods(cluster);
+    let (all, gate) = (desired_pods(cluster), SafetyGate::new(cluster, observed));
     for wanted in all.iter().filter(|w| asked.contains(w.pod.as_str())) {
         let Some(pod) = observed.pod(&wanted.pod) else {
             continue;
         };
-        let why = if pod.is_stranded() {
-            let loss = loss_with_volume(cluster, observed, wanted).filter(|_| !pod.accepts_loss);
-            loss.map(|loss| {
-                format!("{loss}, which {ANNOTATION_REBUILD}={REBUILD_ACCEPT_LOSS} accepts")
-            })
-        } else {
-            rebuild_blocker(cluster, observed, &all, wanted, pod)
-                .or_else(|| resizes.map(str::to_owned))
-                .or_else(|| rolling_restart_blocker(roll, &wanted.pod))
+        let other_change = || {
+            let resizes = resizes.map(str::to_owned);
+            resizes.or_else(|| rolling_restart_blocker(roll, &wanted.pod))
         };
+        let why = (gate.check(GatedStep::DeleteVolume(wanted, pod)).err())
+            .map(|blocker| blocker.why)
+            .or_else(|| other_change().filter(|_| !pod.is_stranded()));
         if let Some(why) = why {
             let name = &wanted.pod;
             rebuilds.refusals.push(RejectedSpecChange {
@@ -90,31 +86,6 @@ pub(super) fn decide(
     rebuilds
 }
 
-/// What is lost with the volume of a stranded pod; `None` if a master has everything.
-fn loss_with_volume(
-    cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
-    wanted: &DesiredPod,
-) -> Option<String> {
-    if wanted.component != ClusterComponent::Broker {
-        return None;
-    }
-    let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
-    let name = &group.name;
-    let master = group.master.as_ref().and_then(|pod| observed.pod(pod));
-    if master.is_some_and(|pod| pod.ready) {
-        return None;
-    }
-    let mut pods = group.brokers.iter().map(|broker| observed.pod(&broker.pod));
-    Some(
-        if pods.all(|pod| pod.is_some_and(ObservedPod::is_stranded)) {
-            format!("{name} loses all its messages")
-        } else {
-            format!("{name} loses the messages that its other brokers lack")
-        },
-    )
-}
-
 /// The one command that heals all stranded pods, and what it costs; `None` if there are none.
 pub(crate) fn stranded_remedy(
     cluster: &ValidatedClusterSpec,
@@ -125,9 +96,9 @@ pub(crate) fn stranded_remedy(
     if stranded.is_empty() {
         return None;
     }
-    let losses = stranded.iter();
+    let (losses, gate) = (stranded.iter(), SafetyGate::new(cluster, observed));
     let losses: BTreeSet<String> = losses
-        .filter_map(|wanted| loss_with_volume(cluster, observed, wanted))
+        .filter_map(|wanted| gate.loss_with_volume(wanted))
         .collect();
     let (value, cost) = if losses.is_empty() {
         ("true", "no message is lost".to_owned())
@@ -144,67 +115,4 @@ pub(crate) fn stranded_remedy(
 fn rolling_restart_blocker(roll: &RollingRestartPlan, pod: &str) -> Option<String> {
     let has_its_turn = roll.restart.as_ref().is_some_and(|next| next.pod == pod);
     (!has_its_turn && !roll.outdated.is_empty()).then(|| "a rolling restart goes on".to_owned())
-}
-
-/// Why the volume may not be deleted now, if it may not.
-fn rebuild_blocker(
-    cluster: &ValidatedClusterSpec,
-    observed: &ObservedCluster,
-    all: &[DesiredPod],
-    wanted: &DesiredPod,
-    pod: &ObservedPod,
-) -> Option<String> {
-    if wanted.component == ClusterComponent::NameServer {
-        return Some("a name server copies nothing from others".to_owned());
-    }
-    let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
-    let name = &group.name;
-    if group.brokers.len() < 2 {
-        return Some(format!("it has the only copy of the messages of {name}"));
-    }
-    let standing = group.broker(wanted.ordinal);
-    if standing.is_some_and(|broker| broker.role == Some(BrokerStatusRole::Master)) {
-        return Some(match group.elected {
-            Some(_) => format!(
-                "it is the leader of {name}; `kubectl rocket drain {}` hands the leadership over",
-                wanted.pod
-            ),
-            None if group.failover.is_some() => format!(
-                "it is the master of {name}; `kubectl rocket drain {}` lets a slave take over",
-                wanted.pod
-            ),
-            None => format!("it is the master of {name}, from which the others copy"),
-        });
-    }
-    for other in all.iter().filter(|other| other.pod != wanted.pod) {
-        let is_copy = other.component == ClusterComponent::Broker && other.group == wanted.group;
-        if is_copy {
-            if let Err(unwell) = check_healthy(observed, other, Some(&group)) {
-                return Some(unwell.why);
-            }
-            let standing = group.broker(other.ordinal);
-            if standing.is_none_or(|broker| broker.in_sync != Some(true)) {
-                return Some(format!("{} has not caught up", other.pod));
-            }
-            continue;
-        }
-        if observed.pod(&other.pod).is_some_and(|other| other.ignored) {
-            continue;
-        }
-        let of_other = (other.component == ClusterComponent::Broker)
-            .then(|| ObservedBrokerGroup::observe(cluster, observed, other.group));
-        // Brokers that are not ready need not wait for each other, for example after a disk with
-        // several volumes was lost.
-        match check_healthy(observed, other, of_other.as_ref()) {
-            Err(unwell) if pod.ready || unwell.availability == PodAvailability::Away => {
-                return Some(unwell.why);
-            }
-            _ => {}
-        }
-    }
-    let elects = group.elected.is_some();
-    elects
-        .then(|| quorum_blocker(&group, wanted, pod))
-        .flatten()
-        .or_else(|| failover::restart_blocker(&group, pod))
 }

@@ -9,11 +9,10 @@
 //! next change. Before a member is stopped, it transfers its leadership and the leader removes it
 //! from the group. A member that lost its volume stays a member; it catches up by itself.
 
-use super::group::{ObservedBrokerGroup, ObservedRaftGroup, describe_lag};
-use super::update::build_effective;
+use super::gate::{GatedStep, SafetyGate, StepBlocker};
+use super::group::{ObservedBrokerGroup, describe_lag};
 use super::{
     ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RejectedSpecChange, failover,
-    outdated, target_revision,
 };
 use crate::api::ClusterMode;
 use crate::build::raft_address;
@@ -106,18 +105,22 @@ impl BrokerGroupResizer<'_> {
         names::broker_pod(&self.cluster.name, self.seen.group, ordinal)
     }
 
+    fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
+        SafetyGate::new(self.cluster, self.observed).check(step)
+    }
+
     /// Removes one slave if it is not needed any more. Returns the number of pods that should exist
     /// now.
     fn scale_in_slaves(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
-        match self.slave_removal_blocker() {
-            Some(why) => {
+        match self.check(GatedStep::RemoveSlave(&self.seen)) {
+            Err(StepBlocker { why, .. }) => {
                 wait(
                     staged,
                     format!("{} goes when {why}", self.pod(self.live - 1)),
                 );
                 self.live
             }
-            None => self.live - 1,
+            Ok(()) => self.live - 1,
         }
     }
 
@@ -142,36 +145,7 @@ impl BrokerGroupResizer<'_> {
         if wanted >= live {
             return wanted;
         }
-        let behind = (seen.brokers.iter()).find(|b| b.ordinal < wanted && b.in_sync != Some(true));
-        let why = match (behind, &seen.failover) {
-            (Some(behind), _) => format!("{} has caught up", behind.pod),
-            _ if is_surplus => "a broker that stays is the master".to_owned(),
-            (None, Some(failover)) if failover.has_controller => return live - 1,
-            (None, _) => "the master reaches a majority of the name servers".to_owned(),
-        };
-        wait(staged, format!("{} goes when {why}", self.pod(live - 1)));
-        live
-    }
-
-    /// Why the last slave is still needed, if it is.
-    fn slave_removal_blocker(&self) -> Option<String> {
-        let set = names::broker_group(&self.cluster.name, self.seen.group);
-        let master = self.pod(0);
-        let (Some(pod), Some(revision)) = (
-            self.observed.pod(&master).filter(|pod| !pod.terminating),
-            target_revision(self.observed.stateful_set(&set)),
-        ) else {
-            return Some(format!("{master} is there"));
-        };
-        // While the master still waits for a copy of each message, its last slave must stay.
-        let (objects, _) = build_effective(self.cluster, self.observed);
-        if pod.server.is_none() || outdated(&objects, pod, &revision).is_some() {
-            return Some(format!("{master} runs with its new settings"));
-        }
-        let mut slaves_that_stay = self.seen.brokers.iter();
-        let behind = slaves_that_stay
-            .find(|b| b.ordinal > 0 && b.ordinal < self.live - 1 && b.in_sync != Some(true))?;
-        Some(format!("{} has caught up", behind.pod))
+        self.scale_in_slaves(staged)
     }
 
     /// Takes one step towards the requested members. Returns the number of pods that should exist
@@ -268,8 +242,11 @@ impl BrokerGroupResizer<'_> {
             None => None,
         };
         if let Some(id) = goes {
-            if let Some(refusal) = quorum_violation(&seen.name, elected, &id) {
-                staged.refusals.push(refusal);
+            if let Err(blocker) = self.check(GatedStep::RemoveMember(seen, &id)) {
+                staged.refusals.push(RejectedSpecChange {
+                    reason: QUORUM_AT_RISK,
+                    message: blocker.why,
+                });
             } else if elected.leader_id == id {
                 let heir = elected
                     .active
@@ -295,22 +272,6 @@ impl BrokerGroupResizer<'_> {
             std::cmp::Ordering::Equal => live,
         }
     }
-}
-
-/// Why a member cannot be removed: too few of the others are up and caught up.
-fn quorum_violation(
-    name: &str,
-    elected: &ObservedRaftGroup,
-    id: &str,
-) -> Option<RejectedSpecChange> {
-    let (left, needed) = elected.quorum_after_removal(id);
-    (left < needed).then(|| RejectedSpecChange {
-        reason: QUORUM_AT_RISK,
-        message: format!(
-            "{id} of {name} is not removed: {left} of the {} other members are up and caught up, and {needed} are needed",
-            elected.voters.iter().filter(|voter| *voter != id).count()
-        ),
-    })
 }
 
 /// Reason of a condition: a step would leave a dledger group without a majority.

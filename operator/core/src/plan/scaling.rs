@@ -1,8 +1,8 @@
 //! Adds and removes whole broker groups.
 //!
 //! A new group takes no messages until it has the topics and consumer groups of the others. Ordered
-//! topics are left out, because with more queues a key goes to another queue, unless the user names
-//! them in `rebalanceTopics`.
+//! and compacted topics are left out, because with more queues a key goes to another queue, unless
+//! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then, too.
 //!
 //! Groups are removed one at a time, the highest first:
 //! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
@@ -24,9 +24,10 @@ use std::sync::Arc;
 use protocol::body::{TopicConfig, UnreadMessages};
 
 use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
+use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
 use super::{ObservedCluster, parallel_restart};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
-use crate::build::{ANNOTATION_CLOSED, PERM_READ_ONLY, PERMISSION};
+use crate::build::ANNOTATION_CLOSED;
 use crate::names;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
@@ -46,7 +47,8 @@ pub struct BrokerMetadataInventory {
 pub struct TopicSummary {
     /// Queues to which clients may send.
     pub write_queues: i32,
-    /// Its messages have an order within each queue, and their keys decide about the queue.
+    /// The order of each key's messages matters, and the key decides about the queue: the topic is
+    /// FIFO or compacted.
     pub ordered: bool,
 }
 
@@ -54,13 +56,20 @@ pub struct TopicSummary {
 pub(crate) const MESSAGE_TYPE: &str = "message.type";
 /// Value of [`MESSAGE_TYPE`] for messages with an order.
 pub(crate) const FIFO: &str = "FIFO";
+/// Attribute of a topic: what happens to old messages.
+pub(crate) const CLEANUP_POLICY: &str = "cleanup.policy";
+/// Value of [`CLEANUP_POLICY`]: the newest message of each key stays.
+pub(crate) const COMPACTION: &str = "COMPACTION";
 
 impl From<&TopicConfig> for TopicSummary {
     fn from(config: &TopicConfig) -> Self {
         let message_type = config.attributes.get(MESSAGE_TYPE);
+        let policy = config.attributes.get(CLEANUP_POLICY);
         Self {
             write_queues: config.writable_queues(),
-            ordered: config.order || message_type.is_some_and(|kind| kind == FIFO),
+            ordered: config.order
+                || message_type.is_some_and(|kind| kind == FIFO)
+                || policy.is_some_and(|policy| policy.eq_ignore_ascii_case(COMPACTION)),
         }
     }
 }
@@ -107,7 +116,7 @@ pub struct RequiredScalingReports {
 }
 
 /// Which of these reports the next plan needs. They can be long, so they are read only while groups
-/// come or go, or while brokers of several groups restart together.
+/// come or go, while brokers are fenced, or while brokers of several groups restart together.
 pub fn required_reports(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -124,6 +133,7 @@ pub fn required_reports(
         inventory: leaves
             || is_closed
             || !cluster.broker.rebalance_topics.is_empty()
+            || !cluster.broker.fenced.is_empty()
             || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
         unread: leaves.then_some(there - 1),
     }
@@ -151,6 +161,8 @@ pub struct ScaleInProgress {
     pub waiting: Option<String>,
     /// What the user can do if it stays missing.
     pub remedy: Option<String>,
+    /// It does not go on before the user has applied the remedy.
+    pub is_refused: bool,
 }
 
 /// What to do now so that groups can come and go.
@@ -340,6 +352,10 @@ impl ScalingPlanner<'_> {
         }
     }
 
+    fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
+        SafetyGate::new(self.cluster, self.observed).check(step)
+    }
+
     fn wait(&mut self, why: String) {
         self.scaling.waiting.get_or_insert(why);
     }
@@ -462,13 +478,11 @@ impl ScalingPlanner<'_> {
             left: None,
             waiting: None,
             remedy: None,
+            is_refused: false,
         };
         let entry = lost::entry(self.cluster, self.observed, group);
         let absent_since = lost::absent_since(self.cluster, self.observed, group);
-        let is_gone = absent_since.is_some_and(|since| {
-            self.observed.now.duration_since(since).as_secs() >= MIN_ABSENCE_SECONDS
-        });
-        if is_gone && entry == LostBrokerGroupEntry::Current {
+        if self.check(GatedStep::GiveUpGroup(group)).is_ok() {
             if is_closed {
                 self.remove(group, &mut scale_in);
             } else {
@@ -497,8 +511,31 @@ impl ScalingPlanner<'_> {
                 return;
             }
         };
-        let copies = metadata_to_migrate(&from, &own, &stay);
-        let ready = if copies.is_empty() {
+        let staying = self.wanted;
+        let closes = self.check(GatedStep::CloseGroup { group, staying });
+        // The keys of a closed group have moved already.
+        let moves = (!is_closed).then(|| self.check(GatedStep::MoveQueues(group)));
+        let blockers = [closes.clone().err(), moves.and_then(Result::err)];
+        if let Some(refusal) = blockers.into_iter().flatten().find(|b| b.remedy.is_some()) {
+            self.cluster
+                .broker
+                .closed
+                .retain(|closed, why| *closed != group || *why == BrokerGroupCloseReason::Joining);
+            self.scaling.scale_in = Some(ScaleInProgress {
+                step: ScaleInStep::MovingTopics,
+                waiting: Some(refusal.why),
+                remedy: refusal.remedy,
+                is_refused: true,
+                ..scale_in
+            });
+            return;
+        }
+        let copies = metadata_to_migrate(self.cluster, &from, &own, &stay);
+        let ready = if let (Err(blocker), false) = (closes, is_closed) {
+            scale_in.waiting = Some(blocker.why);
+            self.scaling.copies.extend(copies);
+            false
+        } else if copies.is_empty() {
             let topics = self
                 .observed
                 .pods
@@ -521,19 +558,14 @@ impl ScalingPlanner<'_> {
             scale_in.step = ScaleInStep::Draining;
         }
         if is_closed {
-            scale_in.left = self.remaining_backlog(group);
-            if scale_in.left.is_none() {
-                scale_in.waiting = Some(format!(
-                    "the master of {name} does not tell what it still has; brokers of older versions cannot"
-                ));
-            }
-            let open = self.writable_broker(group);
-            let is_empty = |left: &ScaleInBlockingBacklog| left.is_quiet() && left.messages() == 0;
-            let is_done = ready && scale_in.left.as_ref().is_some_and(is_empty);
-            if let Some(open) = open {
-                scale_in.waiting = Some(format!("{open} still takes messages"));
-            } else if is_done {
-                self.remove(group, &mut scale_in);
+            scale_in.left = remaining_backlog(self.cluster, self.observed, group);
+            match self.check(GatedStep::RemoveGroup(group)) {
+                Ok(()) if ready => self.remove(group, &mut scale_in),
+                // The status names the unread messages in detail.
+                Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
+                    scale_in.waiting = Some(blocker.why);
+                }
+                _ => {}
             }
         }
         self.scaling.scale_in = Some(scale_in);
@@ -544,37 +576,27 @@ impl ScalingPlanner<'_> {
         self.cluster.broker.groups = group;
         scale_in.step = ScaleInStep::Removing;
     }
+}
 
-    /// A broker of the group that does not know yet that the group is closed.
-    fn writable_broker(&self, group: i32) -> Option<String> {
-        self.observed
-            .pods
-            .iter()
-            .filter(|pod| names::group_of(&pod.name) == Some(group))
-            .find(|pod| {
-                pod.server.as_ref().is_some_and(|s| {
-                    s.values
-                        .get(PERMISSION)
-                        .is_none_or(|now| now != PERM_READ_ONLY)
-                })
-            })
-            .map(|pod| pod.name.clone())
-    }
-
-    fn remaining_backlog(&self, group: i32) -> Option<ScaleInBlockingBacklog> {
-        let (master, _) = self.known.get(&group)?;
-        let server = self.observed.pod(master)?.server.as_ref()?;
-        let unread = server.unread.clone()?;
-        Some(ScaleInBlockingBacklog::new(
-            unread,
-            &self.cluster.broker.scale_in,
-        ))
-    }
+/// What the master of a group still has for consumers, if it has told that.
+pub(super) fn remaining_backlog(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> Option<ScaleInBlockingBacklog> {
+    let unread = (observed.pods.iter())
+        .filter(|pod| names::group_of(&pod.name) == Some(group) && !pod.terminating)
+        .find_map(|pod| pod.server.as_ref()?.unread.clone())?;
+    Some(ScaleInBlockingBacklog::new(
+        unread,
+        &cluster.broker.scale_in,
+    ))
 }
 
 /// What the groups that stay do not have, or have with fewer writable queues than the group that
-/// leaves.
+/// leaves. Queues of fenced groups do not count.
 fn metadata_to_migrate(
+    cluster: &ValidatedClusterSpec,
     from: &str,
     own: &BrokerMetadataInventory,
     stay: &[(i32, String, Arc<BrokerMetadataInventory>)],
@@ -584,7 +606,8 @@ fn metadata_to_migrate(
         topic.map(|topic| topic.write_queues)
     };
     let moves = |name: &String, topic: &TopicSummary| {
-        let there: Vec<i32> = stay.iter().filter_map(|(.., i)| queues(name, i)).collect();
+        let open = stay.iter().filter(|(g, ..)| may_take_messages(cluster, *g));
+        let there: Vec<i32> = open.filter_map(|(.., i)| queues(name, i)).collect();
         there.is_empty() || there.iter().sum::<i32>() < topic.write_queues
     };
     let topics: Vec<(&String, &TopicSummary)> = own

@@ -9,9 +9,15 @@ use std::collections::BTreeSet;
 
 use config::properties::config_hash;
 
+use super::gate::{GatedStep, SafetyGate};
 use super::{ObservedCluster, ObservedPod};
 use crate::api::SecurityEnforcementMode;
+use crate::build::tls_of;
+use crate::names;
 use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
+
+/// Reason of a condition: a Secret has not what the cluster needs.
+pub const SECRET_NOT_USABLE: &str = "SecretNotUsable";
 
 impl PasswordRotation {
     /// The next step to this number: first all brokers know both, then they sign with the new one,
@@ -60,7 +66,11 @@ impl ValidatedTlsSpec {
     }
 
     /// The next step to `wanted`. Once servers check peers, only a spec without TLS ends that.
-    fn step_towards(wanted: Option<&Self>, pods: &[ObservedPod]) -> Option<Self> {
+    fn step_towards(
+        wanted: Option<&Self>,
+        pods: &[ObservedPod],
+        gate: &SafetyGate<'_>,
+    ) -> Option<Self> {
         let running: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
         let checking = running.iter().find(|tls| tls.checks);
         let Some(wanted) = wanted else {
@@ -71,8 +81,11 @@ impl ValidatedTlsSpec {
             .map(|tls| &tls.secret)
             .filter(|secret| **secret != wanted.secret)
             .collect();
-        if checking.is_none() && (running.len() < pods.len() || !other_secrets.is_empty()) {
-            return Some(wanted.unchecked());
+        let unchecked = wanted.unchecked();
+        if (running.len() < pods.len() || !other_secrets.is_empty())
+            && gate.check(GatedStep::ChangeTls(&unchecked)).is_ok()
+        {
+            return Some(unchecked);
         }
         // First all servers trust both authorities, then they present the new certificate, then
         // they drop the old authority.
@@ -99,7 +112,16 @@ pub fn effective_security(
     observed: &ObservedCluster,
 ) -> SecuritySettings {
     let wanted = &cluster.security;
-    let tls = ValidatedTlsSpec::step_towards(wanted.tls.as_ref(), &observed.pods);
+    let name_servers = observed.stateful_set(&names::name_server(&cluster.name));
+    let applied = name_servers.and_then(|set| set.spec.as_ref()?.template.spec.as_ref());
+    let tls = match applied.filter(|_| observed.unusable_tls_secret.is_some()) {
+        // TLS stays as it is, and all other changes go on.
+        Some(applied) => tls_of(applied),
+        None => {
+            let gate = SafetyGate::new(cluster, observed);
+            ValidatedTlsSpec::step_towards(wanted.tls.as_ref(), &observed.pods, &gate)
+        }
+    };
     // Until no broker refuses requests without a user, all servers and the operator need theirs.
     let enforced = observed.pods.iter().any(|pod| pod.enforces_users);
     let passing = enforced.then_some(SecurityEnforcementMode::Permissive);
@@ -144,7 +166,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::build::tls_of;
     use crate::fixtures::{cluster, healthy};
     use crate::plan::plan;
 

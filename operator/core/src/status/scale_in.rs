@@ -46,6 +46,9 @@ pub(super) fn degraded_reason(
     now: &Time,
 ) -> Option<(&'static str, String)> {
     let (scale_in, row) = (plan.scaling.scale_in.as_ref()?, row?);
+    if let Some(remedy) = scale_in.remedy.as_ref().filter(|_| scale_in.is_refused) {
+        return Some((BLOCKED, format!("{}. Remedy: {remedy}", row.message)));
+    }
     let lasts = now.0.as_second() - row.progressed.0.as_second();
     let is_stuck = scale_in
         .left
@@ -70,6 +73,9 @@ pub(super) fn degraded_reason(
 /// What the removal is waiting for. It has no numbers that change all the time.
 pub fn message(scale_in: &ScaleInProgress) -> String {
     let group = &scale_in.group;
+    if let Some(why) = scale_in.waiting.as_ref().filter(|_| scale_in.is_refused) {
+        return format!("{group} is not removed: {why}");
+    }
     let reasons = match (&scale_in.waiting, &scale_in.left) {
         (Some(waiting), _) => vec![waiting.clone()],
         (None, Some(left)) => reasons(left),

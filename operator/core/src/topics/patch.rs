@@ -3,9 +3,8 @@
 use protocol::body::{PolicyEntryInfo, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use protocol::quota::Quota;
 
-use crate::plan::scaling::MESSAGE_TYPE;
+use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
 
-const CLEANUP_POLICY: &str = "cleanup.policy";
 /// Topics without the attribute have this cleanup policy.
 pub(super) const DELETE: &str = "DELETE";
 /// Number of queues of a new topic whose object says nothing about it; the same as in mqadmin.

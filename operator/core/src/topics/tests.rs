@@ -244,7 +244,7 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
 #[test]
 fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic() {
     let declared = [
-        topic("keyed", 0, json!({"queues": 4})),
+        topic("keyed", 0, json!({"queues": 4, "messageType": "FIFO"})),
         topic("orders", 0, json!({"queues": 4})),
     ];
     let mut keyed = row(4);
@@ -285,6 +285,13 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
     );
     pin_ordered_topics(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
+    // It also stays on a group that leaves, or that does not answer.
+    brokers[0].leaves = true;
+    pin_ordered_topics(&mut brokers, &[]);
+    assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
+    brokers[0].table = Err("it has no master".to_owned());
+    pin_ordered_topics(&mut brokers, &[]);
+    assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
 }
 
 #[test]

@@ -106,17 +106,21 @@ async fn a_certificate_that_is_not_there_stops_the_change_and_not_the_cluster() 
     let (fake, context) = running(multi_master()).await;
     let mut spec = multi_master();
     spec["security"] = json!({"tls": {"secretName": "mine"}});
+    spec["broker"] = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
     fake.user_applies("demo", spec);
-    reconcile_once(&fake, &context, "demo").await.unwrap_err();
+    for _ in 0..10 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        fake.tick();
+    }
     let (_, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(reason, "SecretNotUsable");
     assert!(
         message.contains("the Secret mine cannot be used: it does not exist"),
         "{message}"
     );
-    let writes = fake.state().writes.clone();
-    let is_its_own = |write: &String| write.starts_with("PATCH rocketclusters/");
-    assert!(writes.iter().all(is_its_own), "{writes:?}");
+    assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
+    let pod = fake.get("pods", "demo-broker-0-0").unwrap().to_string();
+    assert!(!pod.contains("mine"), "{pod}");
 }
 
 #[tokio::test]
@@ -183,16 +187,17 @@ async fn another_tls_secret_is_verified_before_any_pod_changes() {
             secret["data"][key] = other["data"][key].clone();
             fake.insert("secrets", secret);
         }
-        reconcile_once(&fake, &context, "demo").await.unwrap_err();
+        for _ in 0..3 {
+            reconcile_once(&fake, &context, "demo").await.unwrap();
+            fake.tick();
+        }
         let (_, reason, message) = condition(&fake, "demo", "Degraded");
         assert_eq!(reason, "SecretNotUsable");
         assert!(
             message.contains("Secret mine") && message.contains(problem),
             "{message}"
         );
-        for write in &fake.state().writes {
-            assert!(write.starts_with("PATCH rocketclusters/"), "{write}");
-        }
+        assert_eq!(restarts(&fake), [""; 0]);
     }
     fake.insert("secrets", good);
     converge(&fake, &context, "demo").await;

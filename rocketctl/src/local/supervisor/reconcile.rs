@@ -351,13 +351,13 @@ impl LocalClusterSupervisor {
                 .or_else(|| plan.waiting.clone());
             s.scale_in = scale_in.map(removal);
             s.problem = scale_in
-                .filter(|group| {
-                    group
-                        .left
-                        .as_ref()
-                        .is_some_and(ScaleInBlockingBacklog::is_stuck)
+                .and_then(|group| {
+                    let is_stuck =
+                        (group.left.as_ref()).is_some_and(ScaleInBlockingBacklog::is_stuck);
+                    let remedy = group.remedy.as_deref().filter(|_| group.is_refused);
+                    let remedy = remedy.or(is_stuck.then_some(SCALE_IN_REMEDY))?;
+                    Some(format!("{}: {remedy}", removal(group)))
                 })
-                .map(|group| format!("{}: {SCALE_IN_REMEDY}", removal(group)))
                 .unwrap_or_default();
         });
     }

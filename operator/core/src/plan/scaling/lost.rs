@@ -14,7 +14,7 @@ use crate::plan::{ObservedCluster, ObservedPod, ReplicationStatus};
 use crate::validate::ValidatedClusterSpec;
 
 /// How long a master must be absent before its group can be given up.
-pub(super) const MIN_ABSENCE_SECONDS: i64 = 300;
+pub(in crate::plan) const MIN_ABSENCE_SECONDS: i64 = 300;
 /// `SCOPE/TIME`: since when a group that is to be removed has had no master; see [`scope`].
 const ANNOTATION_ABSENT_SINCE: &str = "rocketcluster.io/master-absent-since";
 /// Present while the group's entry in `lostBrokerGroups` is stale.
@@ -22,7 +22,7 @@ const ANNOTATION_STALE_ENTRY: &str = "rocketcluster.io/stale-lost-entry";
 
 /// The entry of a group in `lostBrokerGroups`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LostBrokerGroupEntry {
+pub(in crate::plan) enum LostBrokerGroupEntry {
     Missing,
     Stale,
     Current,
@@ -44,7 +44,7 @@ fn possible_masters(observed: &ObservedCluster, group: i32) -> impl Iterator<Ite
         })
 }
 
-pub(super) fn entry(
+pub(in crate::plan) fn entry(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
@@ -75,7 +75,7 @@ fn scope(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Option<String> {
 }
 
 /// Since when a group has had no master; `None` if it may have one.
-pub(super) fn absent_since(
+pub(in crate::plan) fn absent_since(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
@@ -132,7 +132,7 @@ pub(in crate::plan) fn annotate(
 }
 
 /// What the user can do about a group without a master.
-pub(super) fn remedy(entry: LostBrokerGroupEntry, name: &str) -> Option<String> {
+pub(in crate::plan) fn remedy(entry: LostBrokerGroupEntry, name: &str) -> Option<String> {
     const FIELD: &str = "spec.broker.scaleIn.lostBrokerGroups";
     let action = match entry {
         LostBrokerGroupEntry::Missing => format!("name {name} in {FIELD}"),

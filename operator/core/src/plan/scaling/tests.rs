@@ -4,6 +4,7 @@ use protocol::body::{UnreadByGroup, UnreadMessages};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::build::{PERM_READ_ONLY, PERMISSION};
 use crate::fixtures::{cluster, healthy};
 use crate::plan::{ReconcilePlan, plan};
 
@@ -121,6 +122,65 @@ fn what_only_the_last_group_has_is_created_elsewhere_before_it_is_closed() {
         Some("the master of broker-2 does not answer")
     );
     assert!(silent.scaling.copies.is_empty());
+}
+
+#[test]
+fn the_last_group_that_takes_messages_is_not_closed() {
+    let fenced = |count| groups(count, json!({"fenced": ["demo-broker-0-0"]}));
+    let mut seen = observed(&fenced(2), &[&["a:4"], &["a:4"]]);
+    for _ in 0..2 {
+        let next = plan(&fenced(1), &seen);
+        assert!(permission(&next, "demo-broker-1-0"));
+        let remedy = next.scaling.scale_in.unwrap().remedy.unwrap();
+        assert!(remedy.contains("spec.broker.fenced"), "{remedy}");
+        // The fence may also come second.
+        note(&mut seen, 1, BrokerGroupCloseReason::Leaving);
+    }
+    // The queues of a fenced group replace none.
+    let next = plan(
+        &fenced(2),
+        &observed(&fenced(3), &[&["a:4"], &[], &["a:4"]]),
+    );
+    assert_eq!(copies(&next), ["2→1: a"]);
+    assert!(permission(&next, "demo-broker-2-0"));
+}
+
+#[test]
+fn a_broker_is_fenced_or_restarted_only_after_another_has_opened() {
+    let swapped = groups(2, json!({"fenced": ["demo-broker-1-0"]}));
+    let mut seen = observed(&swapped, &[&["a:4"], &["a:4"]]);
+    for (group, value) in [(0, PERM_READ_ONLY), (1, "6")] {
+        let values = &mut server(&mut seen, group).values;
+        values.insert(PERMISSION.to_owned(), value.to_owned());
+    }
+    seen.pods.last_mut().unwrap().revision = None;
+    let waits = plan(&swapped, &seen);
+    assert_eq!((&waits.configure[..], waits.restarts()), (&[][..], &[][..]));
+    assert!(
+        waits
+            .waiting
+            .unwrap()
+            .ends_with("when broker-0 takes messages")
+    );
+    server(&mut seen, 0).values.clear();
+    let next = plan(&swapped, &seen);
+    assert_eq!((next.configure.len(), next.restarts().len()), (1, 1));
+}
+
+#[test]
+fn keys_move_only_for_topics_that_the_user_names() {
+    let two = groups(2, json!({}));
+    for topics in [[&["!k:4"][..], &["!k:4"]], [&[], &["!k:4"]]] {
+        let seen = observed(&two, &topics);
+        let refused = plan(&groups(1, json!({})), &seen);
+        assert!(permission(&refused, "demo-broker-1-0") && copies(&refused).is_empty());
+        assert!(refused.scaling.scale_in.unwrap().is_refused);
+        let named = plan(&groups(1, json!({"rebalanceTopics": ["k"]})), &seen);
+        assert!(!permission(&named, "demo-broker-1-0") || !copies(&named).is_empty());
+    }
+    let mut compacted = TopicConfig::new("state", 4, 6);
+    (compacted.attributes).insert(CLEANUP_POLICY.to_owned(), "compaction".to_owned());
+    assert!(TopicSummary::from(&compacted).ordered);
 }
 
 #[test]
@@ -336,7 +396,10 @@ fn lists_of_order_topics_follow_the_groups() {
         let got = corrected_order_conf(list, leaving, &queues(others));
         assert_eq!(got.as_deref(), expected, "{list} without {leaving:?}");
     }
-    let (three, two) = (groups(3, json!({})), groups(2, json!({})));
+    let (three, two) = (
+        groups(3, json!({})),
+        groups(2, json!({"rebalanceTopics": ["k"]})),
+    );
     let mut seen = observed(&three, &[&["!k:4"], &["!k:4"], &["!k:4"]]);
     let name_server = seen
         .pods

@@ -1,0 +1,201 @@
+//! The one place that says whether a disruptive step may be taken now (`docs/guarantees.md`).
+//!
+//! The other modules of a plan find the next step towards the spec, and [`SafetyGate::check`] holds
+//! it against the rules. A step that is held back holds back nothing else. The only way around the
+//! gate is the annotation `rocketcluster.io/restart: now`.
+
+mod availability;
+mod data;
+
+use std::cell::OnceCell;
+
+pub(super) use self::availability::may_take_messages;
+use super::group::ObservedBrokerGroup;
+use super::scaling::{MasterMetadataInventories, masters};
+use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod};
+use crate::names;
+use crate::status::list;
+use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
+
+/// A step that can cost availability, protection, messages or their order.
+#[derive(Clone, Copy)]
+pub(super) enum GatedStep<'a> {
+    /// Restart a broker.
+    RestartBroker(&'a DesiredPod, &'a ObservedPod),
+    /// Restart a broker so that its group takes no messages, together with those of `others`.
+    RestartInParallel { group: i32, others: &'a [i32] },
+    /// Restart a healthy name server, while these pods still have old settings.
+    RestartNameServer(&'a [OutdatedPod]),
+    /// Restart a broker to turn failover on or off.
+    ChangeMode(&'a DesiredPod),
+    /// Let a running broker take no new messages.
+    Fence(&'a str),
+    /// Let a group take no new messages, because only the first `staying` groups are wanted.
+    CloseGroup { group: i32, staying: i32 },
+    /// Move the queues of a group's topics to other groups.
+    MoveQueues(i32),
+    /// Delete a closed group.
+    RemoveGroup(i32),
+    /// Delete a group whose master is gone, with its unread messages.
+    GiveUpGroup(i32),
+    /// Stop the last broker of a group with slaves for good.
+    RemoveSlave(&'a ObservedBrokerGroup),
+    /// Take the member with this id out of a dledger group.
+    RemoveMember(&'a ObservedBrokerGroup, &'a str),
+    /// Restart a broker with an empty volume.
+    DeleteVolume(&'a DesiredPod, &'a ObservedPod),
+    /// Give the servers these settings for TLS.
+    ChangeTls(&'a ValidatedTlsSpec),
+}
+
+/// What a step would put at risk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StepRisk {
+    /// The majority that elects a master.
+    Quorum,
+    /// The last writable queue of a topic.
+    LastWritableQueue,
+    /// The only copy of a message.
+    LastCopy,
+    /// Messages that consumers have not read.
+    UnreadMessages,
+    /// A protection that both the running servers and the spec have.
+    WeakerSecurity,
+    /// The order of the messages of a key.
+    KeyOrder,
+}
+
+/// Why a step may not be taken now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct StepBlocker {
+    pub(super) risk: StepRisk,
+    pub(super) why: String,
+    /// What the user has to do; `None` if waiting is enough.
+    pub(super) remedy: Option<String>,
+}
+
+impl StepRisk {
+    fn waits(self, why: impl Into<String>) -> Result<(), StepBlocker> {
+        Err(StepBlocker {
+            risk: self,
+            why: why.into(),
+            remedy: None,
+        })
+    }
+
+    fn refuses(self, why: String, remedy: &str) -> Result<(), StepBlocker> {
+        Err(StepBlocker {
+            risk: self,
+            why,
+            remedy: Some(remedy.to_owned()),
+        })
+    }
+}
+
+/// Holds steps against one observation of a cluster.
+pub(super) struct SafetyGate<'a> {
+    cluster: &'a ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+    groups: OnceCell<Vec<ObservedBrokerGroup>>,
+    sends: OnceCell<Vec<availability::GroupSendState>>,
+    inventories: OnceCell<MasterMetadataInventories>,
+}
+
+impl<'a> SafetyGate<'a> {
+    pub(super) fn new(cluster: &'a ValidatedClusterSpec, observed: &'a ObservedCluster) -> Self {
+        Self {
+            cluster,
+            observed,
+            groups: OnceCell::new(),
+            sends: OnceCell::new(),
+            inventories: OnceCell::new(),
+        }
+    }
+
+    /// Whether the step may be taken now.
+    pub(super) fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
+        match step {
+            GatedStep::RestartBroker(wanted, pod) => {
+                self.keeps_quorum(wanted, pod)?;
+                self.restart_keeps_queues(wanted, pod)
+            }
+            GatedStep::RestartInParallel { group, others } => self.keeps_shared(group, others),
+            GatedStep::RestartNameServer(outdated) => self.keeps_controller(outdated),
+            GatedStep::ChangeMode(wanted) => self.keeps_last_master(wanted),
+            GatedStep::Fence(pod) => self.fence_keeps_queues(pod),
+            GatedStep::CloseGroup { group, staying } => self.close_keeps_queues(group, staying),
+            GatedStep::MoveQueues(group) => self.keeps_keys(group),
+            GatedStep::RemoveGroup(group) => self.is_drained(group),
+            GatedStep::GiveUpGroup(group) => self.is_given_up(group),
+            GatedStep::RemoveSlave(group) => self.can_spare_slave(group),
+            GatedStep::RemoveMember(group, id) => availability::can_spare_member(group, id),
+            GatedStep::DeleteVolume(wanted, pod) if pod.is_stranded() => {
+                self.is_loss_accepted(wanted, pod)
+            }
+            GatedStep::DeleteVolume(wanted, pod) => {
+                self.has_other_copies(wanted, pod)?;
+                self.keeps_quorum(wanted, pod)
+            }
+            GatedStep::ChangeTls(next) => self.keeps_protection(next),
+        }
+    }
+
+    fn groups(&self) -> &[ObservedBrokerGroup] {
+        self.groups.get_or_init(|| {
+            (0..self.cluster.broker.groups)
+                .map(|group| ObservedBrokerGroup::observe(self.cluster, self.observed, group))
+                .collect()
+        })
+    }
+
+    fn group(&self, group: i32) -> Option<&ObservedBrokerGroup> {
+        self.groups().get(usize::try_from(group).ok()?)
+    }
+
+    fn inventories(&self) -> &MasterMetadataInventories {
+        (self.inventories).get_or_init(|| masters(self.cluster, self.observed))
+    }
+
+    fn name(&self, group: i32) -> String {
+        names::broker_name(&self.cluster.broker.name_prefix, group)
+    }
+
+    /// No step is weaker than both the running servers and the spec.
+    fn keeps_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
+        let pods = self.observed.pods.iter();
+        let mut running = pods.filter_map(|pod| pod.tls.as_ref());
+        let is_weaker = |other: &ValidatedTlsSpec| {
+            other.checks && !next.checks || other.enforces() && !next.enforces()
+        };
+        if self.cluster.security.tls.as_ref().is_some_and(is_weaker) && running.any(is_weaker) {
+            return StepRisk::WeakerSecurity.waits("the servers would check less than before");
+        }
+        Ok(())
+    }
+
+    /// With other queues, a key goes to another queue. Only the user may allow that.
+    fn keeps_keys(&self, group: i32) -> Result<(), StepBlocker> {
+        let Some((_, own)) = self.inventories().get(&group) else {
+            return StepRisk::KeyOrder.waits(self.no_answer(group));
+        };
+        let pinned: Vec<String> = (own.topics.iter())
+            .filter(|(_, topic)| topic.ordered && topic.write_queues > 0)
+            .filter(|(name, _)| !self.cluster.broker.rebalance_topics.contains(*name))
+            .map(|(name, _)| name.clone())
+            .collect();
+        if pinned.is_empty() {
+            return Ok(());
+        }
+        StepRisk::KeyOrder.refuses(
+            format!(
+                "the keys of its ordered or compacted topics ({}) would move to other queues",
+                list(&pinned)
+            ),
+            "name these topics in spec.broker.rebalanceTopics if new messages may overtake unread ones, or raise spec.broker.groups again",
+        )
+    }
+
+    fn no_answer(&self, group: i32) -> String {
+        format!("the master of {} does not answer", self.name(group))
+    }
+}

@@ -1,0 +1,85 @@
+//! What others delete or refuse costs no more than it must.
+
+use super::*;
+
+#[tokio::test]
+async fn a_broker_whose_service_has_a_new_address_is_restarted() {
+    for spec in [
+        multi_master(),
+        with_slaves("2m-2s-sync"),
+        dledger(json!({})),
+    ] {
+        let (fake, context) = running(spec).await;
+        fake.remove("services", "demo-broker-0-0");
+        converge(&fake, &context, "demo").await;
+        assert_eq!(restarts(&fake), ["demo-broker-0-0"]);
+        assert_eq!(condition(&fake, "demo", "Ready").0, "True");
+    }
+}
+
+#[tokio::test]
+async fn a_node_port_that_is_taken_holds_nothing_else_back() {
+    let (fake, context) = running(multi_master()).await;
+    fake.state().taken_ports.insert(30_003);
+    let mut spec = multi_master();
+    spec["access"] = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
+    spec["broker"] = json!({"groups": 3});
+    let run = async |spec: &Value, rounds: usize| {
+        fake.user_applies("demo", spec.clone());
+        for _ in 0..rounds {
+            reconcile_once(&fake, &context, "demo").await.unwrap();
+            fake.tick();
+        }
+    };
+    run(&spec, 20).await;
+    assert_eq!((restarts(&fake).len(), fake.names("pods").len()), (4, 5));
+    let (_, reason, message) = condition(&fake, "demo", "Degraded");
+    assert_eq!(reason, "ObjectRefused");
+    assert!(message.contains("spec.access.firstPort"), "{message}");
+    // Clients outside are not sent to the owner of the port.
+    let brokers = fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"].take();
+    assert!(brokers[0]["externalAddress"].is_null() && brokers[1]["externalAddress"].is_string());
+    spec["hibernated"] = json!(true);
+    run(&spec, 1).await;
+    assert_eq!(fake.names("pods"), [""; 0]);
+    fake.state().taken_ports.clear();
+    converge(&fake, &context, "demo").await;
+    assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+}
+
+#[tokio::test]
+async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
+    let spec = |size: &str, policy: &str| {
+        json!({"mode": "single-master", "security": {"authentication": {}, "tls": {}},
+            "broker": {"storage": {"size": size, "whenDeleted": policy}}})
+    };
+    let (fake, context) = running(spec("1Gi", "Delete")).await;
+    let owned = || {
+        let owner = |name: &String| {
+            fake.get("secrets", name).unwrap()["metadata"]["ownerReferences"][0].is_object()
+        };
+        fake.names("secrets").into_iter().filter(owner).count()
+    };
+    assert_eq!(owned(), 4);
+    fake.user_applies("demo", spec("1Gi", "Retain"));
+    converge(&fake, &context, "demo").await;
+    assert_eq!(owned(), 0);
+
+    let is_kept = |plural: &str| ["secrets", "persistentvolumeclaims"].contains(&plural);
+    (fake.state().objects).retain(|(plural, ..), _| is_kept(plural));
+    fake.user_applies("demo", spec("2Gi", "Retain"));
+    converge(&fake, &fake.context(), "demo").await;
+    let claim = fake.get("persistentvolumeclaims", "data-demo-broker-0-0");
+    assert_eq!(claim.unwrap()["status"]["capacity"]["storage"], "2Gi");
+    assert_eq!(template_size(&fake), "2Gi");
+}
+
+#[tokio::test]
+async fn a_cluster_whose_masters_are_all_fenced_is_not_ready() {
+    let (fake, context) = running(multi_master()).await;
+    let mut spec = multi_master();
+    spec["broker"] = json!({"fenced": ["demo-broker-0-0", "demo-broker-1-0"]});
+    fake.user_applies("demo", spec);
+    converge(&fake, &context, "demo").await;
+    assert_eq!(condition(&fake, "demo", "Ready").1, "NoWritableBroker");
+}
