@@ -1,4 +1,4 @@
-//! Deletes topics, consumer groups and users whose objects are gone, and keeps the notes about them.
+//! Deletes topics, consumer groups and users whose objects are gone, and keeps notes about them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
