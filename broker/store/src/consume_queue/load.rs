@@ -295,12 +295,14 @@ impl ConsumeQueueStore {
         !self.expected.lock().is_empty()
     }
 
-    /// The end of each loaded queue.
+    /// The end of each loaded queue that has ever had a message.
     pub(crate) fn ends(&self) -> HashMap<u64, i64> {
         let mut ends = HashMap::new();
         for queues in self.topics.read().values() {
             for slot in queues.values() {
-                if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
+                if let LazyConsumeQueue::Loaded(queue) = &*slot.read()
+                    && queue.max_offset() > 0
+                {
                     ends.insert(queue.id, queue.max_offset());
                 }
             }
@@ -319,8 +321,11 @@ impl ConsumeQueueStore {
                     // Use `written` and not `max`, because units that arrived since then are not
                     // synced.
                     let inner = queue.inner.lock();
+                    let Some(base) = inner.files.first() else {
+                        continue;
+                    };
                     let end = ends.get(&queue.id).map_or(0, |end| inner.written.min(*end));
-                    if let Some(base) = inner.files.first().filter(|_| end > 0) {
+                    if end > 0 {
                         let extent = QueueOffsetRange {
                             first: (base / UNIT as u64) as i64,
                             max: end,

@@ -102,8 +102,9 @@ impl PerMessageCostMetric {
             Self::Send => instructions(CONF, warm, measured_sends),
             Self::Filter => instructions(FILTER, fill_filtered, measured_filter),
             Self::Waiting => {
-                let with = instructions(CONF, warm_with_pulls, measured_sends)?;
-                Ok(100.0 * (with / instructions(CONF, warm, measured_sends)? - 1.0))
+                let with = instructions(NO_RETENTION, warm_with_pulls, measured_sends)?;
+                let without = instructions(NO_RETENTION, warm_with_queues, measured_sends)?;
+                Ok(100.0 * (with / without - 1.0))
             }
             Self::Pull => instructions(CONF, fill, measured_pulls),
             Self::PullFromFile => instructions(SMALL_MEMORY, fill, measured_pulls),
@@ -126,6 +127,9 @@ const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
 /// So little memory for new messages that most pulls read from files.
 const SMALL_MEMORY: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ntailRingBytes=1048576\nmaxMessageSize=65536\n";
+/// A round of retention visits every queue, and may or may not fall into a measurement.
+const NO_RETENTION: &str =
+    "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ncleanResourceInterval=3600000\n";
 const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenablePropertyFilter=true\n";
 /// Pulls that wait while sends are counted, and how long they would wait.
 const WAITING: u32 = 10_000;
@@ -204,6 +208,13 @@ fn warm_with_pulls(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     warm(servers)?;
     scenarios::make_topic(servers, "Waiting", WAITING)?;
     load::waiting_pulls(servers.broker, "Waiting", WAITING, WAIT).map(Some)
+}
+
+/// The same queues without pulls. Periodic work on queues costs more for each send the slower the
+/// machine is, so both sides of the comparison must have it.
+fn warm_with_queues(servers: &BenchCluster) -> Result<Option<TcpStream>> {
+    drop(warm_with_pulls(servers)?);
+    warm(servers)
 }
 
 fn measured_sends(servers: &BenchCluster) -> Result<u64> {
