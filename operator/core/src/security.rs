@@ -25,6 +25,8 @@ pub const PASSWORD: &str = "password";
 pub const CERTIFICATE: &str = "tls.crt";
 pub const PRIVATE_KEY: &str = "tls.key";
 pub const CA_CERTIFICATE: &str = "ca.crt";
+/// Key of the servers' Secret with the name for clients outside that its certificate has.
+const EXTERNAL_HOST: &str = "external-host";
 /// Keys of the brokers' Secret, with the names of the keys of `broker.conf` for which they are.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
@@ -210,16 +212,28 @@ pub fn issue_certificate(
 ) -> Result<SecretData, rcgen::Error> {
     let (name, namespace) = (&cluster.name, &cluster.namespace);
     let servers = names::name_server(name);
-    let hosts = vec![
+    let mut hosts = vec![
         servers.clone(),
         format!("{servers}.{namespace}"),
         format!("*.{namespace}.svc"),
         format!("*.{namespace}.svc.cluster.local"),
         "localhost".to_owned(),
     ];
+    hosts.extend(external_host(cluster).cloned());
     let mut parameters = parameters(&servers, hosts, now, CERTIFICATE_DAYS)?;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    sign(name, parameters, authority, now)
+    let mut made = sign(name, parameters, authority, now)?;
+    made.extend(external_host(cluster).map(|host| (EXTERNAL_HOST.to_owned(), host.clone())));
+    Ok(made)
+}
+
+fn external_host(cluster: &ValidatedClusterSpec) -> Option<&String> {
+    cluster.access.as_ref()?.host.as_ref()
+}
+
+/// Whether the servers' certificate in a Secret was issued for `spec.access.host`, if that is set.
+pub fn covers_external_host(cluster: &ValidatedClusterSpec, secret: &SecretData) -> bool {
+    external_host(cluster).is_none_or(|host| secret.get(EXTERNAL_HOST) == Some(host))
 }
 
 /// A new certificate for a user. It is not valid for a server, so its holder cannot replicate or

@@ -59,7 +59,9 @@ impl SecretReconciler<'_> {
             ca = adopted;
         }
         let mut wanted = found.clone();
-        if authority::can_sign(&ca) && !is_current(&ca, &found, seconds) {
+        let can_stay = is_current(&ca, &found, seconds)
+            && security::covers_external_host(self.validated, &found);
+        if authority::can_sign(&ca) && !can_stay {
             wanted.extend(issue(&ca)?);
         }
         wanted.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));

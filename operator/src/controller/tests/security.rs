@@ -373,3 +373,25 @@ async fn a_missing_permission_for_secrets_stalls_this_generation_and_names_the_r
     fake.state().forbidden.clear();
     converge(&fake, &context, "demo").await;
 }
+
+#[tokio::test]
+async fn the_certificate_follows_the_host_for_clients_outside() {
+    let mut spec = json!({"mode": "single-master", "security": {"tls": {}}});
+    let (fake, context) = running(spec.clone()).await;
+    let has_name = |host: &str| {
+        let pem = secret(&fake, OWN_TLS)[CERTIFICATE].clone();
+        let text: String = pem.lines().filter(|l| !l.starts_with('-')).collect();
+        let ByteString(der) = serde_json::from_value(json!(text)).unwrap();
+        der.windows(host.len()).any(|part| part == host.as_bytes())
+    };
+    for host in ["mq.example.org", "other.example.org"] {
+        assert!(!has_name(host));
+        spec["access"] = json!({"type": "NodePort", "firstPort": 30000, "host": host});
+        fake.user_applies("demo", spec.clone());
+        converge(&fake, &context, "demo").await;
+        assert!(has_name(host));
+        let issued = secrets(&fake);
+        converge(&fake, &fake.context(), "demo").await;
+        assert!(secrets(&fake) == issued);
+    }
+}
