@@ -45,8 +45,9 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use observed::{
-    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, ObservedRaftMember,
-    ObservedRaftPeer, ObservedServerStatus, ObservedSlave, PodRestartUrgency, ReplicationStatus,
+    ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
+    ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave, PodRestartUrgency,
+    ReplicationStatus,
 };
 pub use rebuild::REBUILD_REFUSED;
 pub(crate) use rebuild::stranded_remedy;
@@ -465,8 +466,8 @@ fn keep_claims(
 /// The size of the smallest existing claim of a StatefulSet.
 fn smallest_claim<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a String> {
     let is_own = |pod: &str| pod.rsplit_once('-').is_some_and(|(owner, _)| owner == set);
-    let own = observed.claim_sizes.iter().filter(|(pod, _)| is_own(pod));
-    own.map(|(_, size)| size)
+    let own = observed.claims.iter().filter(|(pod, _)| is_own(pod));
+    own.map(|(_, claim)| &claim.size)
         .min_by_key(|size| size_bytes(size))
 }
 
@@ -619,7 +620,11 @@ fn plan_rolling_restart(
             || stale_address(observed, pod).map(|_| "its Service has a new address".to_owned());
         let why = outdated(objects, pod, &revision)
             .or_else(asked)
-            .or_else(moved);
+            .or_else(moved)
+            .or_else(|| {
+                let claim = observed.claims.get(name).filter(|c| c.needs_remount);
+                claim.map(|_| "its file system grows only when it is mounted again".to_owned())
+            });
         // A broker that is behind serves nobody. If it has to restart anyway, pods before it need
         // not wait for it.
         if let Err(unwell) = &well

@@ -451,8 +451,9 @@ async fn execute(
         done.not_restarted = volumes::rebuild(context, cluster, broker).await?;
     }
     apply::prune(context, cluster, &plan.objects, seen).await?;
-    done.volumes = volumes::expand(context, cluster, plan).await?;
+    done.volumes = volumes::expand(context, cluster, plan, &seen.observed).await?;
     volumes::replace_lost(context, cluster, plan, &seen.observed).await?;
+    volumes::label(context, cluster, &seen.observed).await?;
     done.changed = changed;
     // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
     // for Ingresses do.

@@ -27,8 +27,8 @@ use operator_core::build::{
 };
 use operator_core::names;
 use operator_core::plan::{
-    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, PodRestartUrgency,
-    recorded_keys, requested_size,
+    ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
+    PodRestartUrgency, recorded_keys, requested_size,
 };
 use operator_core::validate::ValidatedClusterSpec;
 use operator_executor::{ClusterAdmin, with_existing_brokers};
@@ -36,6 +36,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::strip_managed_fields;
+use super::volumes::FILE_SYSTEM_RESIZE_PENDING;
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
@@ -61,6 +62,9 @@ pub(super) type OwnedKubeObjects = BTreeMap<String, ObjectMeta>;
 /// appear.
 const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
 
+/// How long a kubelet gets to grow a mounted file system. It looks at each pod about once a minute.
+const ONLINE_RESIZE_SECONDS: i64 = 300;
+
 /// The objects of a cluster as they were read.
 #[derive(Serialize, Deserialize)]
 pub(super) struct LiveKubeObjects {
@@ -73,7 +77,7 @@ pub(super) struct LiveKubeObjects {
     deployments: Vec<Deployment>,
     ingresses: OwnedKubeObjects,
     pods: Vec<Pod>,
-    claim_sizes: BTreeMap<String, String>,
+    claims: Vec<PersistentVolumeClaim>,
 }
 
 /// The same in a tenth of the memory, for clusters that nobody changes.
@@ -119,7 +123,7 @@ pub(super) async fn read(
         deployments,
         ingresses,
         pods,
-        claim_sizes,
+        claims,
     ) = futures::try_join!(
         metadata::<ServiceAccount>(context, cluster),
         list::<ConfigMap>(context, cluster),
@@ -130,7 +134,7 @@ pub(super) async fn read(
         if_allowed(cluster, list::<Deployment>(context, cluster)),
         if_allowed(cluster, metadata::<Ingress>(context, cluster)),
         list::<Pod>(context, cluster),
-        claim_sizes(context, cluster),
+        claims(context, cluster),
     )?;
     Ok(LiveKubeObjects {
         service_accounts,
@@ -142,27 +146,51 @@ pub(super) async fn read(
         deployments: retain_owned(cluster, deployments),
         ingresses,
         pods,
-        claim_sizes,
+        claims,
     })
 }
 
-/// The size that each volume claim asks for, by pod. Claims have only the labels of selectors.
-async fn claim_sizes(
+/// Claims are selected by the cluster alone, because they begin with the labels of a selector.
+async fn claims(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
-) -> Result<BTreeMap<String, String>, Error> {
+) -> Result<Vec<PersistentVolumeClaim>, Error> {
     let api: Api<PersistentVolumeClaim> =
         Api::namespaced(context.client.clone(), &cluster.namespace);
     let of_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
     let claims = api.list(&of_cluster).await;
-    let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
-    let size = |claim: &PersistentVolumeClaim| {
-        let name = claim.name_any();
-        let pod = name.strip_prefix(CLAIM)?.strip_prefix('-')?;
-        let size = requested_size(claim).filter(|_| claim.metadata.deletion_timestamp.is_none())?;
-        Some((pod.to_owned(), size))
+    let mut claims = claims
+        .during(|| "list persistentvolumeclaims".to_owned())?
+        .items;
+    claims.retain(|claim| claim.metadata.deletion_timestamp.is_none());
+    claims.iter_mut().for_each(strip_managed_fields);
+    Ok(claims)
+}
+
+/// A claim with the name of its pod.
+fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String, ObservedClaim)> {
+    let name = claim.name_any();
+    let name = name.strip_prefix(CLAIM)?.strip_prefix('-')?;
+    let pod = pods.iter().find(|pod| pod.name_any() == name);
+    let mut conditions = claim
+        .status
+        .iter()
+        .flat_map(|s| s.conditions.iter().flatten());
+    let pending = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
+    // A pod that was created later has mounted the grown volume, so another restart cannot help.
+    let needs_remount = pending
+        .and_then(|condition| condition.last_transition_time.as_ref())
+        .zip(pod.and_then(|pod| pod.metadata.creation_timestamp.as_ref()))
+        .is_some_and(|(since, created)| {
+            let waited = super::status::now().0.as_second() - since.0.as_second();
+            created <= since && waited >= ONLINE_RESIZE_SECONDS
+        });
+    let observed = ObservedClaim {
+        metadata: claim.metadata.clone(),
+        size: requested_size(claim)?,
+        needs_remount,
     };
-    Ok(claims.items.iter().filter_map(size).collect())
+    Some((name.to_owned(), observed))
 }
 
 fn retain_owned<K: Resource>(cluster: &ValidatedClusterSpec, mut objects: Vec<K>) -> Vec<K> {
@@ -215,7 +243,11 @@ impl LiveKubeObjects {
                 .find(|o| o.name_any() == names::console(&cluster.name))
                 .map(|deployment| observed_console(deployment, pods)),
             broker_ips,
-            claim_sizes: self.claim_sizes,
+            claims: (self
+                .claims
+                .iter()
+                .filter_map(|claim| observed_claim(claim, pods)))
+            .collect(),
             unusable_tls_secret: None,
             dynamic_keys,
             config_files: self

@@ -1874,6 +1874,60 @@ async fn volumes_grow_whenever_the_operator_dies() {
 }
 
 #[tokio::test]
+async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
+    let (fake, context) = running(sized("1Gi")).await;
+    fake.user_applies("demo", sized("2Gi"));
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    fake.tick();
+    let (pod, claim) = ("demo-broker-0-1", "data-demo-broker-0-1");
+    let (long_ago, now) = ("2026-01-01T00:00:00Z", json!(status::now()));
+    let is_pending = async |created: &str, since: &Value| {
+        fake.edit("pods", pod, |o| {
+            o["metadata"]["creationTimestamp"] = json!(created)
+        });
+        fake.edit("persistentvolumeclaims", claim, |o| {
+            let pending = json!({"type": "FileSystemResizePending", "status": "True", "lastTransitionTime": since});
+            o["status"] = json!({"phase": "Bound", "capacity": {"storage": "1Gi"}, "conditions": [pending]});
+        });
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        assert_eq!(template_size(&fake), "1Gi", "it does not count as grown");
+        restarts(&fake)
+    };
+    // The kubelet may still do it; then a pod that has mounted the grown volume already.
+    assert_eq!(is_pending(long_ago, &now).await, [""; 0]);
+    assert_eq!(
+        is_pending("2026-01-02T00:00:00Z", &json!(long_ago)).await,
+        [""; 0]
+    );
+    assert_eq!(
+        is_pending("2025-01-01T00:00:00Z", &json!(long_ago)).await,
+        [pod]
+    );
+    converge(&fake, &context, "demo").await;
+    assert_eq!(template_size(&fake), "2Gi");
+    assert_eq!(restarts(&fake), [pod]);
+}
+
+#[tokio::test]
+async fn claims_follow_the_labels_of_the_spec_and_keep_those_of_others() {
+    let with = |labels: Value| json!({"mode": "single-master", "labels": labels});
+    let (fake, context) = running(with(json!({"team": "shop", "tier": "gold"}))).await;
+    let claim = "data-demo-broker-0-0";
+    let labels = || fake.get("persistentvolumeclaims", claim).unwrap()["metadata"]["labels"].take();
+    assert_eq!(labels()["tier"], "gold");
+    fake.edit("persistentvolumeclaims", claim, |o| {
+        o["metadata"]["labels"]["backup"] = json!("daily")
+    });
+    fake.user_applies("demo", with(json!({"team": "sales"})));
+    converge(&fake, &context, "demo").await;
+    let now = labels();
+    assert_eq!(
+        [&now["team"], &now["tier"], &now["backup"]],
+        [&json!("sales"), &Value::Null, &json!("daily")]
+    );
+}
+
+#[tokio::test]
 async fn a_size_that_is_refused_is_named_and_can_be_lowered() {
     let (fake, context) = running(sized("1Gi")).await;
     fake.state().no_growth = true;

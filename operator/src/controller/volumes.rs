@@ -1,10 +1,11 @@
-//! Lets volumes grow, and replaces lost ones.
+//! Lets volumes grow, labels their claims, and replaces lost ones.
 //!
 //! The claim templates of a StatefulSet cannot be changed. So the claims are changed first. When
 //! all volumes have the new size, the StatefulSet is deleted without its pods and made again. Every
 //! step can be repeated, and the size in the StatefulSet says whether something is left to do.
 //! Until then, a size that is refused can be lowered.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -33,6 +34,11 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A pod waits this long before its volume is looked at.
 const LOST_AFTER_SECONDS: i64 = 30;
 
+/// The condition of a claim whose volume has grown, but not yet its file system.
+pub(super) const FILE_SYSTEM_RESIZE_PENDING: &str = "FileSystemResizePending";
+/// On a claim: the keys of the labels that it has from `spec.labels`, separated by commas.
+const ANNOTATION_LABELS: &str = "rocketcluster.io/labels";
+
 /// What is left to do.
 #[derive(Default)]
 pub(super) struct VolumeExpansionProgress {
@@ -47,11 +53,50 @@ where
     super::api(context, cluster.namespace().as_deref())
 }
 
+/// Gives the claims the labels of the spec, which a claim template cannot get later.
+pub(super) async fn label(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    observed: &ObservedCluster,
+) -> Result<(), Error> {
+    let wanted = &cluster.spec.labels;
+    let keys = Vec::from_iter(wanted.keys().map(String::as_str)).join(",");
+    for meta in observed.claims.values().map(|claim| &claim.metadata) {
+        let before = meta
+            .annotations
+            .iter()
+            .find_map(|all| all.get(ANNOTATION_LABELS));
+        let before = before.map_or("", String::as_str);
+        let has = |(key, value)| meta.labels.as_ref().and_then(|all| all.get(key)) == Some(value);
+        if before == keys && wanted.iter().all(has) {
+            continue;
+        }
+        let all = before
+            .split_terminator(',')
+            .chain(wanted.keys().map(String::as_str));
+        let labels: BTreeMap<_, _> = all.map(|key| (key, wanted.get(key))).collect();
+        let note = json!({ANNOTATION_LABELS: Some(&keys).filter(|keys| !keys.is_empty())});
+        let patch = json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": note}});
+        let name = meta.name.as_deref().unwrap_or_default();
+        let claims = api::<PersistentVolumeClaim>(context, cluster);
+        match claims
+            .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+            .await
+        {
+            Ok(_) => {}
+            Err(error) if is_not_found(&error) || is_conflict(&error) => {}
+            Err(error) => return Err(error).during(|| format!("label {name}")),
+        }
+    }
+    Ok(())
+}
+
 /// Lets volumes grow that should be larger.
 pub(super) async fn expand(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
+    observed: &ObservedCluster,
 ) -> Result<VolumeExpansionProgress, Error> {
     let mut left = VolumeExpansionProgress::default();
     if plan.grow.is_empty() {
@@ -72,7 +117,9 @@ pub(super) async fn expand(
         };
         let mut all_grown = true;
         for claim in all.items.iter().filter(is_own) {
-            match expand_claim(&claims, claim, step).await? {
+            let is_mounted = (observed.pods.iter())
+                .any(|pod| claim.name_any() == format!("{CLAIM}-{}", pod.name));
+            match expand_claim(&claims, claim, step, is_mounted).await? {
                 VolumeExpansionState::Grown => continue,
                 VolumeExpansionState::Growing(why) => {
                     left.waiting.get_or_insert(why);
@@ -109,6 +156,7 @@ async fn expand_claim(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
     step: &VolumeExpansion,
+    is_mounted: bool,
 ) -> Result<VolumeExpansionState, Error> {
     let (name, wanted) = (claim.name_any(), size_bytes(&step.to));
     let status = claim.status.as_ref();
@@ -153,9 +201,10 @@ async fn expand_claim(
         .map(|c| (c.type_.as_str(), c.message.as_deref().unwrap_or_default()))
         .collect();
     // The volume has the size. Its file system grows when a pod mounts it.
-    if told
-        .iter()
-        .any(|(kind, _)| *kind == "FileSystemResizePending")
+    if !is_mounted
+        && told
+            .iter()
+            .any(|(kind, _)| *kind == FILE_SYSTEM_RESIZE_PENDING)
     {
         return Ok(VolumeExpansionState::Grown);
     }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use protocol::body::UnreadMessages;
 use protocol::controller::{GroupStatus, MemberStatus};
@@ -33,8 +34,8 @@ pub struct ObservedCluster {
     pub name_server_ip: Option<String>,
     /// ClusterIP of each broker's Service, by pod.
     pub broker_ips: BTreeMap<String, String>,
-    /// The size that each existing volume claim asks for, by pod, also if the pod is not wanted.
-    pub claim_sizes: BTreeMap<String, String>,
+    /// The existing volume claims by pod, also if the pod is not wanted.
+    pub claims: BTreeMap<String, ObservedClaim>,
     /// Why the TLS Secret of the spec cannot be used, if no server has it yet.
     pub unusable_tls_secret: Option<String>,
     /// Keys that were set in running brokers, by StatefulSet, as stored in its ConfigMap.
@@ -86,6 +87,16 @@ impl ObservedCluster {
         let all: BTreeSet<i32> = of_sets.chain(of_pods).collect();
         all.into_iter()
     }
+}
+
+/// A volume claim that is not being deleted.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ObservedClaim {
+    pub metadata: ObjectMeta,
+    /// The size that it asks for, such as `20Gi`.
+    pub size: String,
+    /// Its volume has grown, and the file system does not follow while the pod runs.
+    pub needs_remount: bool,
 }
 
 /// What Kubernetes reports about the console.
