@@ -542,10 +542,14 @@ pub fn status(
             ..status_with(declaration, vec![ready, stalled], None, now)
         };
     }
+    let reconciled = |says, groups| MetadataResourceStatus {
+        credentials: declaration.unrevoked_credentials(),
+        ..status_with(declaration, says, groups, now)
+    };
     if let Some(problem) = &declaration.problem {
         let ready = ConditionUpdate::new(READY, false, "SecretNotUsable", problem);
         let stalled = ConditionUpdate::new(STALLED, true, "SecretNotUsable", problem);
-        return status_with(declaration, vec![ready, stalled], None, now);
+        return reconciled(vec![ready, stalled], None);
     }
     let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(secret) = &declaration.secret {
@@ -636,7 +640,7 @@ pub fn status(
             list(&sentences),
         )]
     };
-    status_with(declaration, says, Some(groups), now)
+    reconciled(says, Some(groups))
 }
 
 fn status_with(

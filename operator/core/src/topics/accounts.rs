@@ -63,6 +63,17 @@ impl DesiredMetadata {
         (Some(&credentials.uid) == self.uid.as_ref()).then_some(credentials)
     }
 
+    /// [`Self::credentials`] without the accounts that are revoked. The status records a revocation
+    /// before it has reached all brokers, so a longer overlap in a later spec cannot undo it.
+    pub(super) fn unrevoked_credentials(&self) -> Option<UserCredentialsStatus> {
+        let mut known = self.credentials()?.clone();
+        if self.options.has_overlap() {
+            return Some(known);
+        }
+        known.previous_username = None;
+        (known.username == self.name).then_some(known)
+    }
+
     /// The account that stays valid beside `current`. Its overlap begins when the status has
     /// `current`.
     pub fn previous_account(&self, current: &str, now: &Time) -> Option<String> {

@@ -60,6 +60,12 @@ impl UserSecret {
         }
     }
 
+    /// The user's current account, if this Secret has an earlier one. Its password may be revoked.
+    fn successor<'a>(&self, user: &'a DesiredMetadata) -> Option<&'a str> {
+        let current = user.credentials()?.username.as_str();
+        (accounts::split(current).1 > accounts::split(&self.data[USERNAME]).1).then_some(current)
+    }
+
     fn lacks_renewal(&self, user: &DesiredMetadata) -> bool {
         user.options.renewal.generation > accounts::split(&self.data[USERNAME]).1
     }
@@ -287,7 +293,8 @@ impl UserSecretReconciler<'_> {
         let key = (user.uid.clone().unwrap_or_default(), name.clone());
         // A renewal must not replace a password that is in the Secret by now.
         let cached = context.passwords.get(&key);
-        if let Some(cached) = cached.filter(|cached| !cached.lacks_renewal(user)) {
+        let is_current = |s: &UserSecret| !s.lacks_renewal(user) && s.successor(user).is_none();
+        if let Some(cached) = cached.filter(is_current) {
             return Ok(cached);
         }
         let secret = match self.get(&name).await? {
@@ -312,6 +319,12 @@ impl UserSecretReconciler<'_> {
         let generation = username.map_or(1, |account| accounts::split(account).1);
         security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
             .map_err(|problem| secrets::unusable(&name, &problem))?;
+        if let Some(current) = secret.successor(user) {
+            let problem = format!(
+                "its account was replaced by {current}: name a Secret with that username in spec.secretName, or delete this one"
+            );
+            return Err(secrets::unusable(&name, &problem));
+        }
         context.passwords.insert(&secret);
         Ok(secret)
     }

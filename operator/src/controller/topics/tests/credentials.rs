@@ -125,6 +125,47 @@ async fn a_revocation_has_no_overlap_and_waits_for_no_broker() {
 }
 
 #[tokio::test]
+async fn a_revocation_stands_if_the_overlap_returns_before_a_broker_does() {
+    for ends_an_overlap in [false, true] {
+        let (fake, memory, shared) = setup_with_user().await;
+        let renew = async |renewal: Value| {
+            set(&fake, "passwordRenewal", renewal);
+            reconcile_once(&fake, &shared).await.unwrap();
+        };
+        if ends_an_overlap {
+            renew(json!({"generation": 2})).await;
+        }
+        memory.away.lock().unwrap().insert("b".to_owned());
+        renew(json!({"generation": 2, "overlapSeconds": 0})).await;
+        memory.away.lock().unwrap().clear();
+        renew(json!({"generation": 2})).await;
+        assert_eq!(accounts(&memory, "b"), [published(&fake)].into());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_secret_does_not_bring_a_revoked_password_back() {
+    let (fake, memory, shared) = setup_with_user().await;
+    let old = fake.get("secrets", USER_SECRET).unwrap();
+    let revocation = json!({"generation": 2, "overlapSeconds": 0});
+    set(&fake, "passwordRenewal", revocation);
+    reconcile_once(&fake, &shared).await.unwrap();
+    let new = published(&fake);
+
+    set(&fake, "passwordRenewal", Value::Null);
+    fake.insert("secrets", old);
+    tokio::time::advance(users::CACHE_TTL).await;
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
+    assert_eq!(accounts(&memory, "a"), [new.clone()].into());
+
+    fake.remove("secrets", USER_SECRET);
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "billing"), "True AsAsked");
+    assert_eq!(published(&fake), new);
+}
+
+#[tokio::test]
 async fn a_younger_object_gets_no_account_of_a_renewed_user() {
     let (fake, memory, shared) = setup_with_user().await;
     let revocation = json!({"generation": 2, "overlapSeconds": 0});
