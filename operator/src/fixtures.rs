@@ -382,6 +382,14 @@ impl FakeKube {
             let message = format!("the service account cannot get resource \"{plural}\"");
             return failure(403, &message);
         }
+        let is_patched = |(kind, _, own): &FakeObjectKey| {
+            parts.method == Method::PATCH && kind == plural && Some(own.as_str()) == name
+        };
+        if body.get("data").is_some()
+            && (state.objects.iter()).any(|(key, o)| is_patched(key) && o["immutable"] == true)
+        {
+            return failure(422, "data: the field is immutable");
+        }
         state.reads += usize::from(parts.method == Method::GET);
         // A failed read has the same effect as a crash before the next write.
         state.calls += usize::from(parts.method != Method::GET);

@@ -235,13 +235,22 @@ impl<'a> MetadataPass<'a> {
         notes.write(context, cluster).await?;
 
         let (owners, time) = (topics::owners(&declared), now());
+        let status_of = |object: &DesiredMetadata| {
+            topics::status(kind, object, &owners, &brokers, &failures, &time)
+        };
         let mut statuses = Vec::new();
         for object in &declared[..object_count] {
-            let mut status = topics::status(kind, object, &owners, &brokers, &failures, &time);
+            let mut status = status_of(object);
             if status.is_ready() {
-                accounts
-                    .publish(context, cluster, object, &mut status)
-                    .await?;
+                let published = accounts.publish(context, cluster, object, &mut status);
+                match published.await {
+                    Err(error) if error.is_permanent() => {
+                        let mut refused = object.clone();
+                        refused.problem = Some(error.to_string());
+                        status = status_of(&refused);
+                    }
+                    other => other?,
+                }
             } else if status.stalled().is_none() {
                 pending.insert(object.name.clone());
             }

@@ -100,6 +100,20 @@ async fn the_secret_is_valid_wherever_a_renewal_is_interrupted() {
 }
 
 #[tokio::test]
+async fn a_secret_that_takes_no_new_password_holds_back_no_topic() {
+    let (fake, memory, shared) = setup_with_user().await;
+    let (username, password) = published(&fake);
+    fake.edit("secrets", USER_SECRET, |o| o["immutable"] = json!(true));
+    set(&fake, "passwordRenewal", json!({"generation": 2}));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, USERS, "billing"), "False SecretNotUsable");
+    assert_eq!(accounts(&memory, "a")[&username], password);
+    apply(&fake, "rockettopics", "orders", json!({"cluster": "demo"}));
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert_eq!(ready(&fake, "rockettopics", "orders"), "True AsAsked");
+}
+
+#[tokio::test]
 async fn a_revocation_has_no_overlap_and_waits_for_no_broker() {
     let (fake, memory, shared) = setup_with_user().await;
     memory.away.lock().unwrap().insert("b".to_owned());
