@@ -94,7 +94,8 @@ pub fn addresses(
             servers.push(address);
         }
     }
-    if let Some(port) = access.grpc_bootstrap_port {
+    let is_open = |port: &i32| access.r#type != ExternalAccessType::NodePort || is_allocated(*port);
+    if let Some(port) = access.grpc_bootstrap_port.filter(is_open) {
         let balancer = || ingress(&names::grpc_bootstrap(&cluster.name));
         let host = access.host.clone().or_else(balancer);
         found.grpc_bootstrap = host.map(|host| host_port(&host, port));

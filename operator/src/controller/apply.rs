@@ -39,10 +39,10 @@ pub(super) async fn apply(
     objects: &DesiredKubeObjects,
     seen: &ClusterSnapshot,
 ) -> Result<(BTreeSet<String>, Vec<RejectedSpecChange>), Error> {
-    let console = names::console(&cluster.name_any());
+    let entries = [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
     let is_for_people = |service: &Service| {
         let name = service.name_any();
-        name == console || name.ends_with(&names::external(""))
+        entries.contains(&name) || name.ends_with(&names::external(""))
     };
     let (optional, needed): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_for_people);

@@ -48,6 +48,26 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
 }
 
 #[tokio::test]
+async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() {
+    let fake = FakeKube::default();
+    let metadata = json!({"name": "demo-grpc", "namespace": "shop"});
+    fake.insert("services", json!({"metadata": metadata}));
+    fake.state().taken_ports.insert(30_000);
+    let mut spec = multi_master();
+    spec["access"] = json!({"type": "NodePort", "firstPort": 30001, "host": "mq.example.org", "grpcBootstrapPort": 30000});
+    fake.user_applies("demo", spec);
+    let context = fake.context();
+    for _ in 0..20 {
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        fake.tick();
+    }
+    assert!(fake.all_are_ready());
+    assert_eq!(condition(&fake, "demo", "Degraded").1, "ObjectRefused");
+    let grpc = fake.get("rocketclusters", "demo").unwrap()["status"]["grpc"].take();
+    assert_eq!(grpc["externalAddress"], "mq.example.org:30006");
+}
+
+#[tokio::test]
 async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
     let spec = |size: &str, policy: &str| {
         json!({"mode": "single-master", "security": {"authentication": {}, "tls": {}},
