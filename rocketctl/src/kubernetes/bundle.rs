@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use operator_core::build::{ANNOTATION_TEMPLATE, LABEL_CLUSTER};
+use operator_core::build::LABEL_CLUSTER;
 use serde_json::Value;
 
 use super::Kubectl;
@@ -21,11 +21,6 @@ const SECRET_WORDS: [&str; 6] = [
     "token",
     "accesskey",
     "authenticationuser",
-];
-/// Annotations with a copy of a spec as text.
-const COPIES: [&str; 2] = [
-    "kubectl.kubernetes.io/last-applied-configuration",
-    ANNOTATION_TEMPLATE,
 ];
 
 /// Collects the responses of kubectl in a directory and packs it. A response that kubectl refuses
@@ -106,20 +101,24 @@ fn save(directory: &Path, file: &str, arguments: &[&str], output: Result<String>
 }
 
 /// Hides what users may have put into objects in place of a Secret: the values of all environment
-/// variables, and those of keys and options whose names suggest a secret.
+/// variables and headers, and those of keys and options whose names suggest a secret.
 fn mask(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (name, inner) in fields {
                 match (name.as_str(), inner) {
-                    ("env", Value::Array(variables)) => {
+                    ("env" | "httpHeaders", Value::Array(variables)) => {
                         let values = variables.iter_mut().filter_map(|v| v.get_mut("value"));
                         values.for_each(|value| *value = MASK.into());
                     }
                     ("config" | "annotations", Value::Object(keys)) => {
-                        keys.retain(|name, _| !COPIES.contains(&name.as_str()));
-                        let secret = keys.iter_mut().filter(|(key, _)| suggests_secret(key));
-                        secret.for_each(|(_, value)| *value = MASK.into());
+                        for (key, value) in keys {
+                            if suggests_secret(key) {
+                                *value = MASK.into();
+                            } else {
+                                mask(value);
+                            }
+                        }
                     }
                     ("args" | "command", Value::Array(words)) => mask_arguments(words),
                     (_, inner) => mask(inner),
@@ -127,8 +126,15 @@ fn mask(value: &mut Value) {
             }
         }
         Value::Array(items) => items.iter_mut().for_each(mask),
-        Value::String(text) if text.contains('=') => {
-            *text = Vec::from_iter(text.split('\n').map(mask_assignment)).join("\n");
+        Value::String(text) => {
+            // Annotations have copies of specs as JSON.
+            *text = match serde_json::from_str(text) {
+                Ok(mut copy @ Value::Object(_)) => {
+                    mask(&mut copy);
+                    copy.to_string()
+                }
+                _ => Vec::from_iter(text.split('\n').map(mask_assignment)).join("\n"),
+            };
         }
         _ => {}
     }
@@ -182,7 +188,12 @@ mod tests {
         let config =
             json!({"initAuthenticationUser": r#"{"password":"hunter2"}"#, "fileReservedTime": 48});
         let spec = json!({"broker": {"config": config, "pod": {"env": env, "sidecars": [proxy]}}});
-        let copies = json!({COPIES[0]: spec.to_string(), ANNOTATION_TEMPLATE: proxy.to_string()});
+        let probe =
+            json!({"httpGet": {"httpHeaders": [{"name": "Authorization", "value": "hunter2"}]}});
+        let copies = json!({
+            "kubectl.kubernetes.io/last-applied-configuration": spec.to_string(),
+            "example.org/any-copy": json!({"pod": proxy, "probe": probe}).to_string(),
+        });
         let file = "brokerName=broker-0\ninnerClientAuthenticationCredentials={\"secretKey\":\"hunter2=\"}\ntraceOn=false\n";
         let mut list = json!({"items": [
             {"metadata": {"annotations": copies}, "spec": spec},
