@@ -322,6 +322,46 @@ spec:
                     maximum: 999.0
                     minimum: 1.0
                     type: integer
+                  migration:
+                    description: |-
+                      A running cluster of Apache RocketMQ from which a new cluster copies everything, and takes
+                      over. Remove it when all clients use the new name servers; that restarts the brokers one by
+                      one.
+                    properties:
+                      drainSeconds:
+                        description: |-
+                          Seconds between taking an old master out of the routes and its first refused message, so
+                          that producers move to other groups. Default: 35, because clients ask for routes every
+                          30 s; 0 if there is only one group.
+                        format: int32
+                        maximum: 240.0
+                        minimum: 0.0
+                        type: integer
+                      nameServers:
+                        description: |-
+                          All name servers of the old cluster, each as host:port. The brokers register with them, too.
+                          The operator must be able to resolve the names from its own namespace.
+                        items:
+                          maxLength: 260
+                          pattern: ^[a-zA-Z0-9][a-zA-Z0-9._-]*:[0-9]{1,5}$
+                          type: string
+                        maxItems: 16
+                        minItems: 1
+                        type: array
+                      takeOver:
+                        description: |-
+                          Names of the broker groups that take over from their old masters, one after the other. The
+                          operator makes the old master refuse messages, and promotes the new one when it has all of
+                          them. Until then, removing a name opens the old master again.
+                        items:
+                          maxLength: 127
+                          minLength: 1
+                          type: string
+                        maxItems: 999
+                        type: array
+                    required:
+                    - nameServers
+                    type: object
                   namePrefix:
                     default: broker
                     description: |-
@@ -331,6 +371,17 @@ spec:
                     minLength: 1
                     pattern: ^[%|a-zA-Z0-9_-]+$
                     type: string
+                  names:
+                    description: |-
+                      Names of the first broker groups instead of `<namePrefix>-N`, for example those of a cluster
+                      that moves in. Cannot be changed.
+                    items:
+                      maxLength: 127
+                      minLength: 1
+                      pattern: ^[%|a-zA-Z0-9_-]+$
+                      type: string
+                    maxItems: 256
+                    type: array
                   pod:
                     default:
                       antiAffinity: Preferred
@@ -2709,6 +2760,12 @@ spec:
                 - fieldPath: .namePrefix
                   message: "spec.broker.namePrefix cannot be changed: topics, offsets and clients know brokers by their names"
                   rule: self.namePrefix == oldSelf.namePrefix
+                - message: "spec.broker.names cannot be changed: topics, offsets and clients know brokers by their names"
+                  rule: >-
+                    has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names ==
+                    oldSelf.names)
+                - message: "spec.broker.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"
+                  rule: "!has(self.migration) || has(oldSelf.migration)"
                 - message: "spec.broker.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"
                   rule: "!has(self.restore) || has(oldSelf.restore)"
               clusterName:
@@ -8079,6 +8136,31 @@ spec:
               masters:
                 description: The pods that accept sends; only the first few.
                 type: string
+              migration:
+                description: One row for each broker group, while the spec has broker.migration.
+                items:
+                  description: How far one broker group has moved.
+                  properties:
+                    message:
+                      description: What the step is waiting for.
+                      type: string
+                    name:
+                      description: Broker name of the group.
+                      type: string
+                    step:
+                      description: What is being done.
+                      enum:
+                      - Copying
+                      - InSync
+                      - TakingOver
+                      - TakenOver
+                      type: string
+                  required:
+                  - message
+                  - name
+                  - step
+                  type: object
+                type: array
               nameServerVolumeSize:
                 description: >-
                   The size of the largest volume of the name servers; the spec cannot ask for

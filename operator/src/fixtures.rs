@@ -6,6 +6,7 @@ mod addresses;
 pub(crate) mod chaos;
 mod failover;
 mod groups;
+pub(crate) mod migration;
 mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,6 +99,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) chaos: Option<chaos::ChaosState>,
     /// Topics, consumer groups and unread messages of broker groups.
     pub(crate) stores: groups::FakeBrokerStores,
+    /// Masters of Apache RocketMQ, by broker name.
+    pub(crate) sources: BTreeMap<String, migration::FakeSourceBroker>,
     /// Kinds that the operator may not read.
     pub(crate) forbidden: BTreeSet<&'static str>,
     /// The response of a webhook that refuses every Ingress.
@@ -120,6 +123,8 @@ pub(crate) struct FakeRaftGroup {
     whole: bool,
 }
 
+/// The end of the log of every master.
+const LOG_END: i64 = 1 << 40;
 /// Ticks that a slave or follower needs after its start until it has caught up.
 const CATCH_UP_TICKS: u32 = 2;
 
@@ -645,10 +650,9 @@ impl FakeKubeState {
                 ..ObservedRaftMember::default()
             });
         }
-        const END: i64 = 1 << 40;
         match file.get("brokerRole").map(String::as_str) {
             Some("SLAVE") => ReplicationStatus::Slave {
-                end: END - lag_of(pod),
+                end: LOG_END - lag_of(pod),
             },
             Some(_) => {
                 let slaves = self.objects.iter().filter(|((plural, _, name), object)| {
@@ -658,7 +662,7 @@ impl FakeKubeState {
                         && is_ready(object)
                 });
                 ReplicationStatus::Master {
-                    end: END,
+                    end: LOG_END,
                     slaves: slaves
                         .map(|(_, object)| ObservedSlave {
                             ip: object["status"]["podIP"].as_str().unwrap().to_owned(),
@@ -1163,6 +1167,13 @@ impl ClusterAdmin for FakeKube {
             .collect()
     }
 
+    async fn inspect_source(
+        &self,
+        target: &operator_executor::SourceToInspect,
+    ) -> Result<operator_core::plan::migration::ObservedSourceBroker, String> {
+        self.state().source_report(&target.broker_name)
+    }
+
     async fn is_elected(&self, broker: &str, _: bool) -> bool {
         let state = self.state();
         is_master(&state.replication(&state.pod_at(broker)))
@@ -1177,6 +1188,10 @@ impl ClusterAdmin for FakeKube {
             return Err(AdminRequestError::Refused(said));
         }
         let mut state = self.state();
+        if let Some(source) = state.sources.get_mut(broker) {
+            source.keys.extend(changes.clone());
+            return Ok(());
+        }
         let pod = state.pod_at(broker);
         let response = match state.refuses.clone() {
             Some(said) => Err(said),

@@ -1,5 +1,8 @@
 //! `rocketctl convert`: makes a RocketCluster of the `Broker` and `NameService` objects of
-//! apache/rocketmq-operator, or of StatefulSets that run Apache RocketMQ, and says what is lost.
+//! apache/rocketmq-operator, of a `Cluster` of KubeBlocks, or of StatefulSets that run Apache
+//! RocketMQ, and says what is lost.
+
+mod kubeblocks;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -73,12 +76,13 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
         .into_iter()
         .map(|broker| convert_broker(broker, name_service, objects))
         .collect();
+    converted.extend(kubeblocks::convert(objects));
     if converted.is_empty() {
         converted.extend(convert_stateful_sets(objects));
     }
     let Some(first) = converted.first_mut() else {
         bail!(
-            "there is no Broker of apache/rocketmq-operator in the files, and no StatefulSet that runs mqbroker"
+            "there is no Broker of apache/rocketmq-operator in the files, no RocketMQ Cluster of KubeBlocks, and no StatefulSet that runs mqbroker"
         );
     };
     for (kind, sentence) in [
@@ -517,7 +521,7 @@ fn remove_rejected_keys(converted: &mut ConvertedCluster) {
 mod tests {
     use super::*;
 
-    fn converted(text: &str) -> ConvertedCluster {
+    pub(super) fn converted(text: &str) -> ConvertedCluster {
         let objects = manifest::objects(text).unwrap();
         let mut all = convert(&objects).unwrap();
         assert_eq!(all.len(), 1);

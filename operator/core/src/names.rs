@@ -155,7 +155,7 @@ pub fn external(service: &str) -> String {
     format!("{service}-external")
 }
 
-/// `brokerName` of a group.
+/// `brokerName` of a group that is not in `spec.broker.names`. Use `ValidatedBrokerSpec::name`.
 pub fn broker_name(prefix: &str, group: i32) -> String {
     format!("{prefix}-{group}")
 }

@@ -29,6 +29,7 @@ mod gate;
 pub mod group;
 mod hibernate;
 pub mod lending;
+pub mod migration;
 mod observed;
 pub(crate) mod parallel_restart;
 mod rebuild;
@@ -103,6 +104,7 @@ impl ReconcilePlan {
             && self.waiting.is_none()
             && self.disruption.is_none()
             && self.scaling.is_converged()
+            && self.migration.is_converged()
     }
 }
 
@@ -128,6 +130,8 @@ pub struct ReconcilePlan {
     pub grow: Vec<VolumeExpansion>,
     /// Steps that add or remove broker groups.
     pub scaling: ScalingPlan,
+    /// Steps that take broker groups over from Apache RocketMQ.
+    pub migration: migration::MigrationPlan,
     /// What this version of the operator would change, if it is not the cluster's turn.
     pub update: Option<PendingUpgrade>,
     /// The cluster takes over what this version of the operator changes.
@@ -271,12 +275,16 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let mut refusals: Vec<RejectedSpecChange> = reject_dledger_switch(&cluster, observed)
         .into_iter()
         .collect();
+    refusals.extend(migration::recall(&mut cluster, observed));
     let held = !refusals.is_empty();
     refusals.extend(failover::recall(&mut cluster, observed));
     let acts = !cluster.paused && !held;
     let may_scale = acts && !cluster.hibernated;
     let wanted_groups = cluster.broker.groups;
-    let scaling = scaling::scale(&mut cluster, observed, may_scale);
+    // While a cluster moves in, each group gets its topics from its old master.
+    let has_own_groups = cluster.broker.migration.is_none();
+    let scaling = scaling::scale(&mut cluster, observed, may_scale && has_own_groups);
+    let migration = migration::advance(&mut cluster, observed, may_scale, &mut refusals);
     let staged = if held {
         resize::BrokerGroupResizePlan::default()
     } else if cluster.hibernated {
@@ -335,10 +343,12 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         .into_iter()
         .chain(roll.parallel_restarts)
         .collect();
+    let promotion = migration::promotion(&cluster, observed, &roll.outdated);
     let restart = |pods: Vec<_>| (!pods.is_empty()).then_some(DisruptivePlanStep::Restart(pods));
     let change = |step: Option<_>| step.map(DisruptivePlanStep::ChangeMembers);
     ReconcilePlan {
         disruption: restart(failover::mode_restarts(&cluster, observed))
+            .or(restart(Vec::from_iter(promotion)))
             .or(change(staged.step.or(rollout.step)))
             .or(rebuilds.next.map(DisruptivePlanStep::Rebuild))
             .or_else(|| change(failover::switchover_before(&cluster, observed, &restarts)))
@@ -350,8 +360,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         waiting: if roll.at_risk {
             roll.waiting
         } else {
-            staged
-                .waiting
+            (migration.waiting.clone())
+                .or(staged.waiting)
                 .or(roll.waiting)
                 .or(rollout.waiting)
                 .or_else(|| scaling.waiting.clone())
@@ -364,6 +374,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         objects,
         refusals,
         scaling,
+        migration,
         update,
         takes_update: observed.takes_update,
         held,

@@ -96,6 +96,9 @@ fn broker_fields(spec: &BrokerSpec) -> Value {
         fenced: _,
         disruption_budget: _,
         name_prefix: _,
+        names: _,
+        // `build::migration` adds it to the fingerprint, with the stage of the group.
+        migration: _,
         storage: _,
     } = spec;
     let mut config = config.0.clone();

@@ -147,6 +147,7 @@ pub fn status(
     } else {
         ready_condition(&unwell, planned, name_servers, brokers)
     };
+    let ready = migrating_condition(plan).unwrap_or(ready);
     let scale_in = scale_in::scale_in_status(plan, previous, now);
     let progressing = progressing_condition(plan, scale_in.as_ref(), rolls);
 
@@ -209,6 +210,7 @@ pub fn status(
         console: console::console_status(cluster, observed),
         waiting,
         scale_in,
+        migration: plan.migration.rows.clone(),
         overrides: overrides(cluster, observed),
         broker_volume_size: volume_size(observed, ClusterComponent::Broker),
         name_server_volume_size: volume_size(observed, ClusterComponent::NameServer),
@@ -229,6 +231,17 @@ pub fn status(
         ready_brokers: Some(format!("{brokers_well}/{brokers}")),
         ready_name_servers: Some(format!("{name_servers_well}/{name_servers}")),
     }
+}
+
+/// No send through this cluster's name servers reaches a group that has not taken over.
+fn migrating_condition(plan: &ReconcilePlan) -> Option<ConditionUpdate> {
+    let rows = (0..).zip(&plan.migration.rows);
+    let following: Vec<String> = rows
+        .filter(|(group, _)| plan.cluster.broker.follows_source(*group))
+        .map(|(_, row)| format!("{}: {}", row.name, row.message))
+        .collect();
+    (!following.is_empty())
+        .then(|| ConditionUpdate::new(READY, false, "Migrating", list(&following)))
 }
 
 /// `planned`: the unhealthy pods are those of a rolling restart.
@@ -947,12 +960,12 @@ fn broker_status(
     let pod = observed.pod(&wanted.pod);
     let report = pod.and_then(|pod| pod.server.as_ref());
     BrokerStatus {
-        name: names::broker_name(&plan.cluster.broker.name_prefix, wanted.group),
+        name: plan.cluster.broker.name(wanted.group),
         pod: wanted.pod.clone(),
         role: standing.and_then(|standing| standing.role),
         broker_id: match configured_role(&plan.cluster, wanted.group, wanted.ordinal) {
             Some(BrokerStatusRole::Master | BrokerStatusRole::Slave) => {
-                Some(i64::from(wanted.ordinal))
+                Some(plan.cluster.broker.fixed_id(wanted.group, wanted.ordinal))
             }
             None => report.and_then(|report| report.broker_id),
         },

@@ -4,6 +4,7 @@
 //! old definition may be installed.
 
 mod failover;
+mod migration;
 mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::failover::{FailoverSettings, FailoverStage};
+pub use self::migration::{MigrationSettings, MigrationStage};
 pub use self::security::{PasswordRotation, SecuritySettings, ValidatedTlsSpec};
 use crate::api::{
     AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ClusterUpdatesSpec, ConfigProperties,
@@ -125,7 +127,10 @@ pub struct ValidatedBrokerSpec {
     pub scale_in: ScaleInSpec,
     /// Ordered topics that also use new groups.
     pub rebalance_topics: BTreeSet<String>,
+    /// [`Self::name`] makes the name of a group from these two.
     pub name_prefix: String,
+    names: Vec<String>,
+    pub migration: Option<MigrationSettings>,
     /// Pods that take no new messages.
     pub fenced: BTreeSet<String>,
     pub disruption_budget: DisruptionBudgetSpec,
@@ -328,6 +333,7 @@ pub fn validate(
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
     let groups = check_groups(cluster, &mut problems);
     let replicas = check_replicas(spec, &mut problems);
+    migration::check(spec, groups, &mut problems);
     check_rocketmq_name(
         "spec.broker.namePrefix",
         &spec.broker.name_prefix,
@@ -400,6 +406,11 @@ pub fn validate(
             scale_in: spec.broker.scale_in.clone(),
             rebalance_topics: spec.broker.rebalance_topics.iter().cloned().collect(),
             name_prefix: spec.broker.name_prefix.clone(),
+            names: spec.broker.names.clone(),
+            migration: (spec.broker.migration.clone()).map(|spec| MigrationSettings {
+                spec,
+                stages: BTreeMap::new(),
+            }),
             fenced: spec.broker.fenced.iter().cloned().collect(),
             disruption_budget: spec.broker.disruption_budget.unwrap_or_default(),
             image: format!("{repository}/mqbroker:{tag}"),

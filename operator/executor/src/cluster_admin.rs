@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use operator_core::build::{ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE};
 use operator_core::keys;
+use operator_core::plan::migration::ObservedSourceBroker;
 use operator_core::plan::scaling::PlannedMetadataCopy;
 use operator_core::plan::{
     ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
@@ -26,6 +27,7 @@ use remoting::client::{ClientConfig, RemotingClient};
 use crate::backup_agent;
 use crate::error::AdminRequestError;
 use crate::inventory::MetadataInventoryCache;
+use crate::migration::{self, SourceToInspect};
 
 /// The servers to ask.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,6 +89,12 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus>;
+
+    /// The report of the Apache master from which a group takes over, or why there is none.
+    async fn inspect_source(
+        &self,
+        target: &SourceToInspect,
+    ) -> Result<ObservedSourceBroker, String>;
 
     /// Whether the broker at `ip:port`, whose group elects its master, says that it is the master.
     /// This is one small request.
@@ -258,6 +266,13 @@ impl ClusterAdmin for RemotingClusterAdmin {
         reports
     }
 
+    async fn inspect_source(
+        &self,
+        target: &SourceToInspect,
+    ) -> Result<ObservedSourceBroker, String> {
+        migration::inspect(&self.through(&target.name_servers), target).await
+    }
+
     async fn is_elected(&self, broker: &str, is_dledger: bool) -> bool {
         if is_dledger {
             let status = self.admin.dledger_status(broker).await;
@@ -399,7 +414,7 @@ impl RemotingClusterAdmin {
         ))
     }
 
-    /// A client for requests that this name server passes on to the controller's leader.
+    /// A client for requests to these name servers, or through them to the controller's leader.
     fn through(&self, name_server: &str) -> AdminClient {
         AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }

@@ -2,7 +2,10 @@
 //! groups, and creates topics and consumer groups on brokers that need them because groups come or
 //! go.
 
+use std::collections::BTreeMap;
+
 use operator_core::build::{BROKER_PORT, NAME_SERVER_PORT};
+use operator_core::plan::migration::SourceConfigUpdate;
 use operator_core::plan::{
     BrokerConfigUpdate, ObservedCluster, PlannedMembershipChange, PlannedMembershipStep,
     ReconcilePlan, RejectedSpecChange,
@@ -55,7 +58,12 @@ pub async fn execute(
     report.not_scaled = executor.scale().await.err();
     report.not_announced = executor.publish_external_addresses().await;
     executor.configure(&mut report).await;
+    executor.configure_sources(&mut report).await;
     report
+}
+
+fn describe(changes: &BTreeMap<String, String>) -> String {
+    Vec::from_iter(changes.iter().map(|(k, v)| format!("{k}={v}"))).join(", ")
 }
 
 struct ReconcilePlanExecutor<'a> {
@@ -145,6 +153,24 @@ impl ReconcilePlanExecutor<'_> {
         missing
     }
 
+    /// Sets keys in the Apache masters from which the cluster takes over.
+    async fn configure_sources(&self, report: &mut PlanExecutionReport) {
+        for SourceConfigUpdate { address, changes } in &self.plan.migration.updates {
+            let pairs = describe(changes);
+            match self.admin.configure(address, changes).await {
+                Ok(()) => report.events.push(ClusterEvent {
+                    reason: "Migrating",
+                    action: "Configure",
+                    note: format!("the old master {address} runs with {pairs}"),
+                }),
+                Err(e) => report.refusals.push(RejectedSpecChange {
+                    reason: "TakeoverRefused",
+                    message: format!("the old master {address} does not take {pairs}: {e}"),
+                }),
+            }
+        }
+    }
+
     /// Sets keys in brokers. If a broker refuses one, the others still get theirs.
     async fn configure(&self, report: &mut PlanExecutionReport) {
         let namespace = &self.plan.cluster.namespace;
@@ -152,7 +178,7 @@ impl ReconcilePlanExecutor<'_> {
             let Some(broker) = self.address(pod) else {
                 continue;
             };
-            let pairs = Vec::from_iter(changes.iter().map(|(k, v)| format!("{k}={v}"))).join(", ");
+            let pairs = describe(changes);
             match self.admin.configure(&broker, changes).await {
                 Ok(()) => {
                     tracing::info!(namespace, pod, pairs, "configured");

@@ -11,6 +11,7 @@ mod execute;
 pub mod http;
 mod inventory;
 pub mod metadata;
+mod migration;
 mod observe;
 
 pub use cluster_admin::{
@@ -19,4 +20,5 @@ pub use cluster_admin::{
 };
 pub use error::AdminRequestError;
 pub use execute::{ClusterEvent, PlanExecutionReport, execute};
+pub use migration::SourceToInspect;
 pub use observe::{observe, with_existing_brokers};

@@ -1,16 +1,18 @@
 //! Adds the reports of the servers to what is known of a cluster's pods.
 
+use futures::future::join_all;
 use operator_core::api::ClusterMode;
 use operator_core::build::{BACKUP_PORT, BROKER_PORT, ClusterComponent, NAME_SERVER_PORT};
 use operator_core::names;
 use operator_core::plan::scaling::required_reports;
-use operator_core::plan::{ObservedCluster, desired_pods, recorded_controllers};
+use operator_core::plan::{ObservedCluster, desired_pods, migration, recorded_controllers};
 use operator_core::ports::host_port;
 use operator_core::validate::ValidatedClusterSpec;
 
 use crate::cluster_admin::{
     BrokerToInspect, ClusterAdmin, InspectServersRequest, NameServerToInspect, ReplicationQuery,
 };
+use crate::migration::SourceToInspect;
 
 /// Asks all running processes for their reports.
 pub async fn observe(
@@ -21,12 +23,14 @@ pub async fn observe(
     let asks = required_reports(cluster, observed);
     let mut request = InspectServersRequest {
         inventory: asks.inventory,
-        unread: asks
-            .unread
-            .map(|group| names::broker_name(&cluster.broker.name_prefix, group)),
+        unread: asks.unread.map(|group| cluster.broker.name(group)),
         ..InspectServersRequest::default()
     };
-    let all = with_existing_brokers(cluster, observed);
+    let mut all = with_existing_brokers(cluster, observed);
+    // The plan reports a refusal.
+    let _ = migration::recall(&mut all, observed);
+    // They come first: a log that has reached the end of its source's still has it.
+    observe_sources(servers, &all, observed).await;
     let copies = match cluster.mode {
         ClusterMode::DLedger => ReplicationQuery::Members,
         // A single master may still have slaves that are being removed.
@@ -48,8 +52,9 @@ pub async fn observe(
             }
             ClusterComponent::Broker => request.brokers.push(BrokerToInspect {
                 address: host_port(ip, port.unwrap_or(BROKER_PORT)),
-                broker_name: names::broker_name(&cluster.broker.name_prefix, wanted.group),
-                broker_id: (cluster.mode != ClusterMode::DLedger).then_some(wanted.ordinal.into()),
+                broker_name: cluster.broker.name(wanted.group),
+                broker_id: (cluster.mode != ClusterMode::DLedger)
+                    .then(|| all.broker.fixed_id(wanted.group, wanted.ordinal)),
                 copies,
                 advertised_host: names::service_host(&wanted.pod, &cluster.namespace),
                 registered_address: observed
@@ -69,6 +74,31 @@ pub async fn observe(
     for pod in &mut observed.pods {
         pod.server = reports.remove(&pod.name);
     }
+}
+
+/// Asks the masters of the cluster from which this one takes over, if there is one.
+async fn observe_sources(
+    servers: &dyn ClusterAdmin,
+    cluster: &ValidatedClusterSpec,
+    observed: &mut ObservedCluster,
+) {
+    let Some(migration) = &cluster.broker.migration else {
+        return;
+    };
+    let successor = |group: i32| {
+        let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
+        let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
+        cluster.broker.follows_source(group).then_some(address)
+    };
+    let targets = (0..cluster.broker.groups).map(|group| SourceToInspect {
+        name_servers: migration.spec.name_servers.join(";"),
+        cluster_name: cluster.cluster_name.clone(),
+        broker_name: cluster.broker.name(group),
+        successor: successor(group),
+    });
+    let targets = Vec::from_iter(targets);
+    let reports = join_all(targets.iter().map(|target| servers.inspect_source(target))).await;
+    observed.sources = (0..).zip(reports).collect();
 }
 
 /// The cluster with all existing groups, brokers and members of the controller, also those that

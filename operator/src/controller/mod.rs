@@ -399,6 +399,7 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
     plan.outdated.is_empty()
         && plan.disruption.is_none()
         && plan.scaling.is_converged()
+        && plan.migration.is_converged()
         && plan.configure.is_empty()
         && plan.grow.is_empty()
         && plan.update.is_none()

@@ -230,6 +230,7 @@ impl LiveKubeObjects {
             .collect();
         let pods = &self.pods;
         let mut observed = ObservedCluster {
+            sources: BTreeMap::new(),
             now: super::status::now().0,
             name_server_ip: broker_ips.get(&names::name_server(&cluster.name)).cloned(),
             pods: pods

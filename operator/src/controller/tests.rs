@@ -2,6 +2,7 @@
 
 mod failover;
 mod fleet;
+mod migration;
 mod nodes;
 mod recovery;
 mod scaling;

@@ -419,7 +419,10 @@ fn make_pod(
             if let Some(port) = grpc {
                 env.insert(environment_name("grpcServerPort"), port.to_string());
             }
-            let list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
+            let mut list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
+            // Those of a cluster that moves in follow the name of our own.
+            let others = told("namesrvAddr").unwrap_or_default().split(';').skip(1);
+            list.extend(others.map(str::to_owned));
             env.insert(NAME_SERVERS_VARIABLE.to_owned(), list.join(";"));
             if let Some(master) = told(MASTER) {
                 let here = local_address(master, placed, addresses)

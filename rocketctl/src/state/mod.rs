@@ -15,7 +15,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use operator_core::validate::{BrokerGroupCloseReason, FailoverSettings};
+use operator_core::validate::{BrokerGroupCloseReason, FailoverSettings, MigrationSettings};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -171,6 +171,15 @@ impl LocalClusterDir {
 
     pub(crate) fn write_failover(&self, failover: &FailoverSettings) -> Result<()> {
         self.replace("failover.json", &serde_json::to_vec(failover)?)
+    }
+
+    /// How far the cluster has moved in from Apache RocketMQ.
+    pub(crate) fn migration(&self) -> Result<Option<MigrationSettings>> {
+        Ok(self.read_json("migration.json")?.flatten())
+    }
+
+    pub(crate) fn write_migration(&self, migration: Option<&MigrationSettings>) -> Result<()> {
+        self.replace("migration.json", &serde_json::to_vec(&migration)?)
     }
 
     pub(crate) fn addresses(&self) -> Result<Option<LocalPodAddresses>> {

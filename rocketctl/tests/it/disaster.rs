@@ -119,36 +119,43 @@ fn the_same_file_brings_back_three_groups_with_their_users() {
 }
 
 #[test]
-fn groups_that_elect_their_master_are_restored_only_if_no_member_has_data() {
+fn a_dledger_group_is_restored_only_if_no_member_has_data() {
+    restore_only_if_no_member_has_data(&spec("dledger", 1));
+}
+
+#[test]
+fn a_group_with_failover_is_restored_only_if_no_member_has_data() {
     let mut failover = spec("2m-2s-sync", 1);
     failover["broker"]["failover"] = json!({});
-    for spec in [spec("dledger", 1), failover] {
-        let f = LocalClusterFixture::new();
-        first_day(&f, &spec);
-        disaster(&f);
-        f.up(&f.file(&spec.to_string()), &[]);
-        assert_eq!(f.bodies("orders").len(), 12, "{spec}");
-        send(&f, "later", 2);
-        f.ok(&["down"]);
-        let first = volume(&f, "demo-broker-0-0");
-        assert!(first.join("store.restored").exists());
-        let from = backups(&f, "demo-broker-0-0");
-        let scratch = f.directory.path().to_str().unwrap();
-        let said = f.ok(&[
-            "backup",
-            "drill",
-            "--from",
-            from.to_str().unwrap(),
-            "--dir",
-            scratch,
-        ]);
-        assert!(said.contains("serves 14 messages"), "{said}");
+    restore_only_if_no_member_has_data(&failover);
+}
 
-        fs::remove_dir_all(&first).unwrap();
-        f.up(&f.file(&spec.to_string()), &[]);
-        assert_eq!(f.bodies("orders").len(), 14, "{spec}");
-        assert!(!first.join("store.restored").exists());
-    }
+fn restore_only_if_no_member_has_data(spec: &Value) {
+    let f = LocalClusterFixture::new();
+    first_day(&f, spec);
+    disaster(&f);
+    f.up(&f.file(&spec.to_string()), &[]);
+    assert_eq!(f.bodies("orders").len(), 12, "{spec}");
+    send(&f, "later", 2);
+    f.ok(&["down"]);
+    let first = volume(&f, "demo-broker-0-0");
+    assert!(first.join("store.restored").exists());
+    let from = backups(&f, "demo-broker-0-0");
+    let scratch = f.directory.path().to_str().unwrap();
+    let said = f.ok(&[
+        "backup",
+        "drill",
+        "--from",
+        from.to_str().unwrap(),
+        "--dir",
+        scratch,
+    ]);
+    assert!(said.contains("serves 14 messages"), "{said}");
+
+    fs::remove_dir_all(&first).unwrap();
+    f.up(&f.file(&spec.to_string()), &[]);
+    assert_eq!(f.bodies("orders").len(), 14, "{spec}");
+    assert!(!first.join("store.restored").exists());
 }
 
 #[test]

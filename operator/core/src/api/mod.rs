@@ -6,6 +6,7 @@ mod console;
 mod disruption_budget;
 mod failover;
 mod metadata_status;
+mod migration;
 mod network_policy;
 mod pod;
 mod quota;
@@ -32,6 +33,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use kube::CustomResourceExt;
 pub use metadata_status::{MetadataResourceStatus, ServiceBindingReference, UserCredentialsStatus};
+pub use migration::{MigrationSpec, MigrationStatus, MigrationStep};
 pub use network_policy::{NetworkPolicyEgressSpec, NetworkPolicySpec};
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
 pub use quota::QuotaSpec;

@@ -20,6 +20,7 @@ use super::backup::{BackupSpec, RestoreSpec};
 use super::console::ConsoleSpec;
 use super::disruption_budget::DisruptionBudgetSpec;
 use super::failover::FailoverSpec;
+use super::migration::MigrationSpec;
 use super::network_policy::NetworkPolicySpec;
 use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
@@ -256,6 +257,8 @@ pub struct NameServerSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = Rule::new("self.namePrefix == oldSelf.namePrefix").field_path(".namePrefix").message("spec.broker.namePrefix cannot be changed: topics, offsets and clients know brokers by their names"),
+    validation = Rule::new("has(self.names) == has(oldSelf.names) && (!has(self.names) || self.names == oldSelf.names)").message("spec.broker.names cannot be changed: topics, offsets and clients know brokers by their names"),
+    validation = Rule::new("!has(self.migration) || has(oldSelf.migration)").message("spec.broker.migration is for a new cluster, because existing data is never replaced: create another RocketCluster"),
     validation = Rule::new("!has(self.restore) || has(oldSelf.restore)").message("spec.broker.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"),
 )]
 #[serde(rename_all = "camelCase")]
@@ -296,6 +299,14 @@ pub struct BrokerSpec {
     #[serde(default = "default_name_prefix")]
     #[schemars(length(min = 1, max = 100), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub name_prefix: String,
+    /// Names of the first broker groups instead of `<namePrefix>-N`, for example those of a cluster
+    /// that moves in. Cannot be changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(
+        length(max = 256),
+        inner(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))
+    )]
+    pub names: Vec<String>,
     /// Keys of broker.conf, with upstream's names.
     #[serde(default)]
     pub config: ConfigProperties,
@@ -308,6 +319,11 @@ pub struct BrokerSpec {
     /// The backup with which a new cluster begins. Existing data is never replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreSpec>,
+    /// A running cluster of Apache RocketMQ from which a new cluster copies everything, and takes
+    /// over. Remove it when all clients use the new name servers; that restarts the brokers one by
+    /// one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<MigrationSpec>,
     /// The PodDisruptionBudgets of the brokers. A group that takes sends without any one of its
     /// brokers has its own; other groups share one in twos or threes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -330,10 +346,12 @@ impl Default for BrokerSpec {
             failover: None,
             fenced: Vec::new(),
             name_prefix: default_name_prefix(),
+            names: Vec::new(),
             config: ConfigProperties::default(),
             storage: StorageSpec::broker(),
             backup: None,
             restore: None,
+            migration: None,
             disruption_budget: None,
             resources: None,
             pod: PodOverrides::default(),

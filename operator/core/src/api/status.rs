@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::RestoreDrillStatus;
 use super::console::ConsoleStatus;
 use super::failover::ElectionStatus;
+use super::migration::MigrationStatus;
 use super::scaling::ScaleInStatus;
 
 /// The status of a RocketCluster, written by the operator.
@@ -51,6 +52,9 @@ pub struct RocketClusterStatus {
     /// The removal of a broker group, while one goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
+    /// One row for each broker group, while the spec has broker.migration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub migration: Vec<MigrationStatus>,
     /// What users have asked for that differs from normal operation: a paused or hibernated
     /// cluster, fenced brokers, and annotations of pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

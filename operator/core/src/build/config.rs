@@ -61,7 +61,7 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
         &names::broker_pod(&cluster.name, group, ordinal),
         &cluster.namespace,
     );
-    let broker_name = names::broker_name(&cluster.broker.name_prefix, group);
+    let broker_name = cluster.broker.name(group);
     let mut pairs = vec![
         ("brokerClusterName".to_owned(), cluster.cluster_name.clone()),
         ("brokerName".to_owned(), broker_name.clone()),
@@ -74,7 +74,8 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
                 (BrokerStatusRole::Master, ClusterMode::MasterSlaveSync) => "SYNC_MASTER",
                 (BrokerStatusRole::Master, _) => "ASYNC_MASTER",
             };
-            pairs.push(("brokerId".to_owned(), ordinal.to_string()));
+            let id = cluster.broker.fixed_id(group, ordinal);
+            pairs.push(("brokerId".to_owned(), id.to_string()));
             pairs.push(("brokerRole".to_owned(), in_file.to_owned()));
         }
         None if cluster.mode != ClusterMode::DLedger => {
@@ -86,11 +87,11 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
             pairs.push(("dLegerSelfId".to_owned(), names::member_id(ordinal)));
         }
     }
+    let migration = cluster.broker.migration.as_ref();
+    let mut name_servers = vec![format!("{name_servers}:{NAME_SERVER_PORT}")];
+    name_servers.extend(migration.iter().flat_map(|m| m.spec.name_servers.clone()));
     pairs.extend([
-        (
-            "namesrvAddr".to_owned(),
-            format!("{name_servers}:{NAME_SERVER_PORT}"),
-        ),
+        ("namesrvAddr".to_owned(), name_servers.join(";")),
         ("advertisedHost".to_owned(), own_service),
         ("listenPort".to_owned(), BROKER_PORT.to_string()),
         ("httpPort".to_owned(), BROKER_HTTP_PORT.to_string()),
@@ -108,7 +109,8 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
     if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }
-    if role == Some(BrokerStatusRole::Slave) {
+    // While the cluster moves in, slaves follow the master that the name servers know.
+    if role == Some(BrokerStatusRole::Slave) && migration.is_none() {
         let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
         pairs.push((
             "haMasterAddress".to_owned(),

@@ -15,6 +15,7 @@ pub(crate) mod config;
 pub(crate) mod console;
 pub(crate) mod disruption_budget;
 pub(crate) mod failover;
+pub(crate) mod migration;
 mod network_policy;
 mod pod;
 pub(crate) mod security;
@@ -215,6 +216,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         let labels = set.metadata.labels.as_ref();
         let group = labels.and_then(|all| all.get(LABEL_GROUP)?.parse().ok());
         let asked = failover::spec_hash(cluster, group);
+        let asked = migration::annotate(cluster, group, set, asked);
         annotate_origin(set, files, &asked, &cluster.operator_version);
         failover::annotate(cluster, group, set);
     }
@@ -252,7 +254,7 @@ pub fn configured_role(
     match (cluster.mode, ordinal) {
         _ if cluster.failover.applies_to(group, ordinal) => None,
         (ClusterMode::DLedger, _) => None,
-        (_, 0) => Some(BrokerStatusRole::Master),
+        (_, 0) if !cluster.broker.follows_source(group) => Some(BrokerStatusRole::Master),
         _ => Some(BrokerStatusRole::Slave),
     }
 }

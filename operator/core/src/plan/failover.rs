@@ -36,7 +36,7 @@ fn note<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a str> {
 
 /// A value in the file of a pod. Files are applied before the notes, and they stay while a
 /// StatefulSet is made again.
-fn file_value<'a>(
+pub(super) fn file_value<'a>(
     observed: &'a ObservedCluster,
     set: &str,
     ordinal: i32,
@@ -361,8 +361,7 @@ pub(super) fn forget_unused(
 ) -> Option<PlannedMembershipStep> {
     let (name_server, controller) = observed.controller()?;
     let is_unused = |name: &str| {
-        let number = name.strip_prefix(&cluster.broker.name_prefix)?;
-        let group = number.strip_prefix('-')?.parse().ok()?;
+        let group = cluster.broker.group_named(name)?;
         Some(group >= cluster.broker.groups || cluster.failover.stage(group) == FailoverStage::Off)
     };
     let row = controller.iter().find(|row| {

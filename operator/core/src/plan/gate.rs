@@ -6,6 +6,7 @@
 
 mod availability;
 mod data;
+mod migration;
 
 use std::cell::OnceCell;
 
@@ -13,7 +14,6 @@ pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
 use super::scaling::{MasterMetadataInventories, masters};
 use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod};
-use crate::names;
 use crate::status::list;
 use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
 
@@ -44,6 +44,10 @@ pub(super) enum GatedStep<'a> {
     RemoveMember(&'a ObservedBrokerGroup, &'a str),
     /// Restart a broker with an empty volume.
     DeleteVolume(&'a DesiredPod, &'a ObservedPod),
+    /// Let the Apache master of a group take no new messages.
+    CloseSource(i32),
+    /// Replace the Apache master of a group by its first broker.
+    TakeOver(i32),
     /// Give the servers these settings for TLS.
     ChangeTls(&'a ValidatedTlsSpec),
 }
@@ -136,6 +140,8 @@ impl<'a> SafetyGate<'a> {
                 self.has_other_copies(wanted, pod)?;
                 self.keeps_quorum(wanted, pod)
             }
+            GatedStep::CloseSource(group) => self.can_replace_source(group),
+            GatedStep::TakeOver(group) => self.has_all_of_source(group),
             GatedStep::ChangeTls(next) => self.keeps_protection(next),
         }
     }
@@ -157,7 +163,7 @@ impl<'a> SafetyGate<'a> {
     }
 
     fn name(&self, group: i32) -> String {
-        names::broker_name(&self.cluster.broker.name_prefix, group)
+        self.cluster.broker.name(group)
     }
 
     /// No step is weaker than both the running servers and the spec.

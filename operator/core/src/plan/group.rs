@@ -104,7 +104,7 @@ impl ObservedRaftGroup {
 impl ObservedBrokerGroup {
     /// The state of one group, looking only at the pods that are currently wanted.
     pub fn observe(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> Self {
-        let name = names::broker_name(&cluster.broker.name_prefix, group);
+        let name = cluster.broker.name(group);
         let pods: Vec<(i32, Option<&ObservedPod>)> = (0..cluster.broker.replicas(group))
             .map(|ordinal| {
                 let pod = names::broker_pod(&cluster.name, group, ordinal);
@@ -199,6 +199,7 @@ impl ObservedBrokerGroup {
             pod.ready && pod.server.as_ref().is_some_and(|server| server.registered)
         };
         let first = pods.first().and_then(|(_, pod)| *pod).filter(serves);
+        let first = first.filter(|_| !cluster.broker.follows_source(self.group));
         self.master = first.map(|pod| pod.name.clone());
     }
 

@@ -30,6 +30,8 @@ pub struct ObservedCluster {
     pub pods: Vec<ObservedPod>,
     /// The console, if its Deployment exists.
     pub console: Option<ObservedConsole>,
+    /// While the cluster moves in: the old master of each group, or why it is not known.
+    pub sources: BTreeMap<i32, Result<super::migration::ObservedSourceBroker, String>>,
     /// ClusterIP of the name servers' client Service.
     pub name_server_ip: Option<String>,
     /// ClusterIP of each broker's Service, by pod.

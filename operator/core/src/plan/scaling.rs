@@ -266,7 +266,7 @@ struct ScalingPlanner<'a> {
 
 impl ScalingPlanner<'_> {
     fn name(&self, group: i32) -> String {
-        names::broker_name(&self.cluster.broker.name_prefix, group)
+        self.cluster.broker.name(group)
     }
 
     fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerMetadataInventory>), String> {

@@ -50,6 +50,7 @@ struct SecurityRolloutStep {
 fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
     cluster.mode != ClusterMode::DLedger
         && !cluster.failover.is_wanted()
+        && cluster.broker.migration.is_none()
         && recorded_controllers(&cluster.name, observed).is_none()
         && observed.groups().all(|group| group < cluster.broker.groups)
         && observed.pods.iter().all(|p| p.ready && !p.terminating)
@@ -89,6 +90,9 @@ impl LocalClusterSupervisor {
                 observed.stateful_sets.clear();
             }
             let mut plan = plan(&cluster, &observed);
+            if let Some(refusal) = plan.refusals.first().filter(|_| plan.held) {
+                anyhow::bail!(refusal.message.clone());
+            }
             // The plan has compared the pods with the old objects.
             if self.apply_objects(&plan, &step.secrets).await? {
                 continue;
@@ -156,6 +160,7 @@ impl LocalClusterSupervisor {
                 .filter_map(|(group, reason)| Some((group, reason?)))
                 .collect();
             last.failover = self.directory.failover()?;
+            last.broker.migration = self.directory.migration()?;
             self.objects = build(&last);
         }
         Ok(())
@@ -230,6 +235,7 @@ impl LocalClusterSupervisor {
                 })
                 .collect(),
             takes_update: true,
+            now: jiff::Timestamp::now(),
             ..ObservedCluster::default()
         }
     }
@@ -308,6 +314,7 @@ impl LocalClusterSupervisor {
         let groups = (0..broker.groups).map(|group| broker.closed.get(&group).copied());
         directory.write_groups(&Vec::from_iter(groups))?;
         directory.write_failover(&plan.cluster.failover)?;
+        directory.write_migration(broker.migration.as_ref())?;
         directory.write_addresses(&addresses)?;
         directory.replace("hosts", local.hosts.as_bytes())?;
         let name_servers = local.name_servers.iter().map(ToString::to_string).collect();

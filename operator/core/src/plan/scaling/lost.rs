@@ -49,7 +49,7 @@ pub(in crate::plan) fn entry(
     observed: &ObservedCluster,
     group: i32,
 ) -> LostBrokerGroupEntry {
-    let name = names::broker_name(&cluster.broker.name_prefix, group);
+    let name = cluster.broker.name(group);
     if !cluster.broker.scale_in.lost_broker_groups.contains(&name) {
         return LostBrokerGroupEntry::Missing;
     }

@@ -1,0 +1,215 @@
+//! `spec.broker.names` and `spec.broker.migration`, and how far a cluster has moved in.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{SpecFieldErrors, ValidatedBrokerSpec, check_rocketmq_name};
+use crate::api::{BrokerSpec, ClusterMode, MigrationSpec, RocketClusterSpec};
+
+/// Added to the ordinal of a slave while the old cluster has slaves with the small ids.
+const SLAVE_ID_OFFSET: i64 = 100;
+
+/// How far a broker group has moved in.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum MigrationStage {
+    /// All its brokers are slaves of the old master, which is as its owner has configured it.
+    #[default]
+    Following,
+    /// The same, but the operator may have changed the old master.
+    Closing {
+        /// When the old master was last seen in the routes of producers, in seconds since 1970.
+        since: i64,
+        /// Its keys before the first change.
+        before: BTreeMap<String, String>,
+    },
+    /// The first broker is the master.
+    TakenOver,
+}
+
+/// `spec.broker.migration`, with the stages.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct MigrationSettings {
+    pub spec: MigrationSpec,
+    /// By group. Only [`crate::plan`] sets this.
+    pub stages: BTreeMap<i32, MigrationStage>,
+}
+
+impl ValidatedBrokerSpec {
+    /// `brokerName` of a group.
+    pub fn name(&self, group: i32) -> String {
+        group_name(&self.names, &self.name_prefix, group)
+    }
+
+    /// The group that has this `brokerName`, or would have it.
+    pub fn group_named(&self, name: &str) -> Option<i32> {
+        let listed = (0..).zip(&self.names).find(|(_, listed)| *listed == name);
+        let numbered = || {
+            name.strip_prefix(&self.name_prefix)?
+                .strip_prefix('-')?
+                .parse()
+                .ok()
+        };
+        let group = listed.map(|(group, _)| group).or_else(numbered)?;
+        (self.name(group) == name).then_some(group)
+    }
+
+    /// Whether all brokers of this group are slaves of a master of the old cluster.
+    pub fn follows_source(&self, group: i32) -> bool {
+        (self.migration.as_ref())
+            .is_some_and(|m| m.stages.get(&group) != Some(&MigrationStage::TakenOver))
+    }
+
+    /// `brokerId` of a broker with a fixed role.
+    pub fn fixed_id(&self, group: i32, ordinal: i32) -> i64 {
+        let is_master = ordinal == 0 && !self.follows_source(group);
+        match self.migration {
+            Some(_) if !is_master => SLAVE_ID_OFFSET + i64::from(ordinal),
+            _ => ordinal.into(),
+        }
+    }
+}
+
+fn group_name(listed: &[String], prefix: &str, group: i32) -> String {
+    let listed = usize::try_from(group).ok().and_then(|at| listed.get(at));
+    listed
+        .cloned()
+        .unwrap_or_else(|| crate::names::broker_name(prefix, group))
+}
+
+/// Returns the names of the groups.
+fn check_names(
+    broker: &BrokerSpec,
+    groups: i32,
+    problems: &mut SpecFieldErrors,
+) -> BTreeSet<String> {
+    const PATH: &str = "spec.broker.names";
+    for name in &broker.names {
+        check_rocketmq_name(PATH, name, problems);
+    }
+    let mut all = BTreeSet::new();
+    for group in 0..groups.min(crate::api::MAX_GROUPS) {
+        let name = group_name(&broker.names, &broker.name_prefix, group);
+        if let Some(twice) = all.replace(name) {
+            problems.add(PATH, format!("two groups would have the name {twice}"));
+        }
+    }
+    all
+}
+
+pub(super) fn check(spec: &RocketClusterSpec, groups: i32, problems: &mut SpecFieldErrors) {
+    const PATH: &str = "spec.broker.migration";
+    let broker = &spec.broker;
+    let names = check_names(broker, groups, problems);
+    let Some(migration) = &broker.migration else {
+        return;
+    };
+    if spec.mode == ClusterMode::DLedger {
+        problems.add(
+            PATH,
+            "a dledger group cannot copy the log of a master: choose another mode",
+        );
+    }
+    let restores = (broker.backup.as_ref()).is_some_and(|backup| backup.restore_when_empty);
+    let is_secured = (spec.security.as_ref())
+        .is_some_and(|security| security.tls.is_some() || security.authentication.is_some());
+    for (field, is_set) in [
+        ("spec.broker.failover", broker.failover.is_some()),
+        ("spec.broker.backup.restoreWhenEmpty", restores),
+        ("spec.security", is_secured),
+    ] {
+        if is_set {
+            problems.add(
+                field,
+                format!("the old brokers cannot take part in it: add it when {PATH} is removed"),
+            );
+        }
+    }
+    if broker.restore.is_some() {
+        problems.add(
+            PATH,
+            "a cluster begins either with it or with spec.broker.restore",
+        );
+    }
+    for name in migration
+        .take_over
+        .iter()
+        .filter(|name| !names.contains(*name))
+    {
+        problems.add(
+            format!("{PATH}.takeOver"),
+            format!(
+                "there is no broker group {name}; see spec.broker.names and spec.broker.groups"
+            ),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::api::RocketCluster;
+    use crate::validate::{OperatorDefaults, validate};
+
+    fn object(mode: &str, broker: Value) -> RocketCluster {
+        let metadata = json!({"name": "demo"});
+        serde_json::from_value(
+            json!({"metadata": metadata, "spec": {"mode": mode, "broker": broker}}),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn groups_behind_the_listed_ones_are_numbered() {
+        let broker =
+            crate::fixtures::cluster(json!({"mode": "multi-master", "broker": {"names": ["a"]}}))
+                .broker;
+        assert_eq!([broker.name(0), broker.name(1)], ["a", "broker-1"]);
+        let groups = ["a", "broker-1", "broker-0", "b"].map(|name| broker.group_named(name));
+        assert_eq!(groups, [Some(0), Some(1), None, None]);
+    }
+
+    #[test]
+    fn what_cannot_move_in_is_refused() {
+        let migration = json!({"nameServers": ["old:9876"]});
+        let wrong_name = json!({"nameServers": ["old:9876"], "takeOver": ["broker-a"]});
+        for (mode, broker, said) in [
+            (
+                "multi-master",
+                json!({"names": ["broker-1"]}),
+                "two groups would have the name broker-1",
+            ),
+            (
+                "multi-master",
+                json!({"migration": wrong_name}),
+                "there is no broker group broker-a",
+            ),
+            (
+                "dledger",
+                json!({"migration": migration}),
+                "choose another mode",
+            ),
+            (
+                "2m-2s-sync",
+                json!({"migration": migration, "failover": {}}),
+                "spec.broker.failover: the old",
+            ),
+        ] {
+            let error = validate(&object(mode, broker), &OperatorDefaults::default()).unwrap_err();
+            assert!(error.to_string().contains(said), "{error}");
+        }
+        let plain = object("multi-master", json!({}));
+        let moving = object("multi-master", json!({"migration": migration}));
+        assert!(
+            moving.validate_cel_update(&plain).is_err()
+                && plain.validate_cel_update(&moving).is_ok()
+        );
+        assert!(
+            object("multi-master", json!({"names": ["a"]}))
+                .validate_cel_update(&plain)
+                .is_err()
+        );
+    }
+}

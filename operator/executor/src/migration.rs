@@ -1,0 +1,132 @@
+//! Asks the masters of Apache RocketMQ from which a cluster takes over.
+
+use std::time::Duration;
+
+use admin::AdminClient;
+use operator_core::plan::migration::{ObservedSourceBroker, RETIRED_ID, SOURCE_KEYS};
+use protocol::body::ConsumerOffsetSerializeWrapper;
+use protocol::constants::MASTER_ID;
+use protocol::{RemotingCommand, json, request_code};
+
+/// A slave copies offsets every second and topics every third. It gets this many rounds to show
+/// what its master had before them.
+const COMPARISONS: u32 = 8;
+const COMPARISON_PAUSE: Duration = Duration::from_millis(500);
+
+/// The group whose old master is asked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SourceToInspect {
+    /// The old name servers, separated by `;`.
+    pub name_servers: String,
+    pub cluster_name: String,
+    pub broker_name: String,
+    /// `ip:port` of the broker that is to take over, while it is a slave.
+    pub successor: Option<String>,
+}
+
+/// `admin` has the old name servers. The error is a sentence for the status.
+pub(crate) async fn inspect(
+    admin: &AdminClient,
+    target: &SourceToInspect,
+) -> Result<ObservedSourceBroker, String> {
+    let (name, cluster) = (&target.broker_name, &target.cluster_name);
+    let table = admin.cluster_info().await;
+    let table =
+        table.map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;
+    let group = table.broker_addr_table.get(name);
+    let listed = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
+    for address in listed.into_iter().flatten() {
+        let failed = |e| format!("the old master {address} does not answer the operator: {e}");
+        let mut keys = admin.broker_config(address).await.map_err(failed)?.values;
+        let runtime = admin.broker_runtime_info(address).await.map_err(failed)?;
+        if runtime.rocket_cluster_version.is_some() {
+            continue;
+        }
+        if let Some(other) = keys
+            .get("brokerClusterName")
+            .filter(|other| *other != cluster)
+        {
+            return Err(format!(
+                "{address} belongs to the cluster {other}: create this RocketCluster again with that spec.clusterName"
+            ));
+        }
+        keys.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
+        let end = runtime.commit_log_max_offset;
+        let mut source = ObservedSourceBroker {
+            end: end.ok_or_else(|| format!("{address} does not report the end of its log"))?,
+            address: address.clone(),
+            keys,
+            metadata: None,
+        };
+        if let Some(successor) = &target.successor
+            && source.is_closed()
+            && !source.is_retired()
+        {
+            let lacks = missing_metadata(admin, address, successor).await;
+            source.metadata = Some(match lacks {
+                Ok(None) => Ok(()),
+                Ok(Some(what)) => Err(format!("has not copied {what}")),
+                Err(error) => Err(format!("cannot be compared with the old master: {error}")),
+            });
+        }
+        return Ok(source);
+    }
+    Err(format!(
+        "the old name servers know no running master {name} of Apache RocketMQ: start it, or check spec.broker.names"
+    ))
+}
+
+async fn offsets(
+    admin: &AdminClient,
+    broker: &str,
+) -> Result<ConsumerOffsetSerializeWrapper, String> {
+    let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET);
+    let response = admin
+        .call(broker, request)
+        .await
+        .map_err(|e| e.to_string())?;
+    json::from_slice(&response.body).map_err(|e| e.to_string())
+}
+
+/// A topic or a consumer offset that the source has now, and that the successor does not get.
+async fn missing_metadata(
+    admin: &AdminClient,
+    source: &str,
+    successor: &str,
+) -> Result<Option<String>, String> {
+    let topics = admin
+        .user_topics(source, None)
+        .await
+        .map_err(|e| e.to_string())?;
+    let topics = topics.unwrap_or_default().topic_config_table;
+    let mut wanted = offsets(admin, source).await?.offset_table;
+    // Apache's broker keeps the offsets of deleted topics.
+    wanted.retain(|key, _| {
+        key.split_once('@')
+            .is_some_and(|(topic, _)| topics.contains_key(topic))
+    });
+    let mut missing = None;
+    for _ in 0..COMPARISONS {
+        let own = admin
+            .topic_configs(successor)
+            .await
+            .map_err(|e| e.to_string())?;
+        let copied = offsets(admin, successor).await?.offset_table;
+        let topic = topics
+            .keys()
+            .find(|name| !own.topic_config_table.contains_key(*name));
+        let behind = wanted.iter().find(|(key, queues)| {
+            let own = |queue| copied.get(*key)?.get(queue);
+            queues
+                .iter()
+                .any(|(queue, offset)| own(queue) < Some(offset))
+        });
+        missing = (topic.map(|name| format!("the topic {name}")))
+            .or(behind.map(|(key, _)| format!("the offsets of {key}")));
+        if missing.is_none() {
+            break;
+        }
+        tokio::time::sleep(COMPARISON_PAUSE).await;
+    }
+    Ok(missing)
+}

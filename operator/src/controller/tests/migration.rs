@@ -1,0 +1,149 @@
+//! A cluster takes over from masters of Apache RocketMQ.
+
+use super::*;
+use crate::fixtures::migration::FakeSourceBroker;
+
+const NAMES: [&str; 2] = ["broker-a", "broker-b"];
+
+fn spec(take_over: &[&str]) -> Value {
+    let migration = json!({"nameServers": ["old:9876"], "takeOver": take_over, "drainSeconds": 0});
+    json!({"mode": "2m-2s-sync", "broker": {"names": NAMES, "migration": migration}})
+}
+
+async fn following() -> FakeKube {
+    let fake = FakeKube::default();
+    fake.state().sources = NAMES
+        .map(|name| (name.to_owned(), FakeSourceBroker::default()))
+        .into();
+    fake.user_applies("demo", spec(&[]));
+    converge(&fake, &fake.context(), "demo").await;
+    fake
+}
+
+/// A key of the running process of a pod.
+fn value(fake: &FakeKube, pod: &str, key: &str) -> String {
+    fake.state().values[&format!("demo-broker-{pod}")][key].clone()
+}
+
+fn source_keys(fake: &FakeKube, name: &str) -> String {
+    let keys = fake.state().sources[name].keys.clone();
+    ["brokerId", "brokerRole", "brokerPermission"]
+        .map(|key| keys[key].as_str())
+        .join(" ")
+}
+
+fn first_row(fake: &FakeKube) -> Value {
+    fake.get("rocketclusters", "demo").unwrap()["status"]["migration"][0].clone()
+}
+
+/// Reconciles with a new operator each time. No group may have two masters, and one must take
+/// messages.
+async fn rounds(fake: &FakeKube, count: usize) {
+    for _ in 0..count {
+        // A crash is an error.
+        let _ = reconcile_once(fake, &fake.context(), "demo").await;
+        fake.tick();
+        let mut open = 0;
+        for (group, name) in NAMES.iter().enumerate() {
+            let (old, pod) = (source_keys(fake, name), format!("{group}-0"));
+            let is_master = value(fake, &pod, "brokerRole") != "SLAVE";
+            assert!(!is_master || old == "99 SLAVE 4", "{name}: {old}");
+            let pod = fake.get("pods", &format!("demo-broker-{pod}"));
+            let serves = is_master && pod.is_some_and(|pod| crate::fixtures::is_ready(&pod));
+            open += usize::from(serves || old == "0 SYNC_MASTER 6");
+        }
+        assert!(open > 0, "no group takes messages");
+    }
+}
+
+#[tokio::test]
+async fn groups_follow_until_the_user_lets_them_take_over_one_after_the_other() {
+    let fake = following().await;
+    assert_eq!(value(&fake, "1-0", "brokerName"), "broker-b");
+    assert_eq!(value(&fake, "1-1", "brokerId"), "101");
+    assert!(value(&fake, "1-0", "namesrvAddr").ends_with(":9876;old:9876"));
+    assert_eq!(condition(&fake, "demo", "Ready").1, "Migrating");
+    assert_eq!(first_row(&fake)["step"], "InSync");
+    assert_eq!(source_keys(&fake, "broker-a"), "0 SYNC_MASTER 6");
+
+    let slave = || fake.get("pods", "demo-broker-0-1").unwrap()["metadata"]["uid"].clone();
+    let before = slave();
+    fake.user_applies("demo", spec(&NAMES));
+    rounds(&fake, 25).await;
+    assert_eq!(condition(&fake, "demo", "Ready").1, "AllRegistered");
+    assert_eq!(first_row(&fake)["step"], "TakenOver");
+    assert_eq!(slave(), before, "consumers read from it meanwhile");
+
+    fake.state()
+        .sources
+        .insert("broker-a".to_owned(), FakeSourceBroker::default());
+    converge(&fake, &fake.context(), "demo").await;
+    assert_eq!(condition(&fake, "demo", "Degraded").1, "TwoMasters");
+
+    fake.user_applies(
+        "demo",
+        json!({"mode": "2m-2s-sync", "broker": {"names": NAMES}}),
+    );
+    converge(&fake, &fake.context(), "demo").await;
+    assert_eq!(condition(&fake, "demo", "Ready").1, "AllRegistered");
+    assert_eq!(value(&fake, "1-1", "brokerId"), "1");
+    assert!(!value(&fake, "1-0", "namesrvAddr").contains("old"));
+}
+
+#[tokio::test]
+async fn a_takeover_survives_a_crash_after_any_write() {
+    let start = following().await;
+    start.user_applies("demo", spec(&NAMES[..1]));
+    // Each reconcile of a new process applies all objects, so only some of the writes are tried.
+    for calls in (1..120).step_by(13) {
+        let fake = FakeKube::default();
+        *fake.state() = start.state().clone();
+        fake.crash_after(calls, CrashPoint::After);
+        rounds(&fake, 11).await;
+        assert_eq!(first_row(&fake)["step"], "TakenOver", "{calls}");
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_taken_over_while_anything_is_missing_and_it_can_be_called_off() {
+    let fake = following().await;
+    let lag = |bytes| fake.state().lag.insert("demo-broker-0-0".to_owned(), bytes);
+    let withhold = |on| {
+        fake.state()
+            .sources
+            .get_mut("broker-a")
+            .unwrap()
+            .withholds_offsets = on
+    };
+    let expect = async |keys: &str, message: &str| {
+        rounds(&fake, 6).await;
+        assert_eq!(source_keys(&fake, "broker-a"), keys);
+        let said = first_row(&fake)["message"].to_string();
+        assert!(said.contains(message), "{said}");
+        assert_eq!(value(&fake, "0-0", "brokerRole"), "SLAVE");
+    };
+    lag(1 << 30);
+    let mut asked = spec(&NAMES[..1]);
+    asked["broker"]["migration"]["drainSeconds"] = json!(240);
+    fake.user_applies("demo", asked);
+    expect("0 SYNC_MASTER 6", "1 GiB behind").await;
+    lag(1);
+    expect("0 SYNC_MASTER 4", "producers move").await;
+    fake.user_applies("demo", spec(&NAMES[..1]));
+    expect("0 SLAVE 4", "does not have the last messages").await;
+    lag(0);
+    withhold(true);
+    expect("0 SLAVE 4", "has not copied the offsets").await;
+    fake.user_applies("demo", spec(&[]));
+    expect("0 SYNC_MASTER 6", "follows broker-a").await;
+
+    fake.user_applies(
+        "demo",
+        json!({"mode": "2m-2s-sync", "broker": {"names": NAMES}}),
+    );
+    rounds(&fake, 6).await;
+    assert_eq!(
+        condition(&fake, "demo", "Degraded").1,
+        "MigrationNotFinished"
+    );
+}
