@@ -19,7 +19,7 @@ const GROUP: &str = "billing";
 const MAX_STOP: Duration = Duration::from_secs(50);
 
 /// A server for S3 with the bucket `backups`, and a Secret that leads to it.
-fn s3(space: &TestNamespace) -> Value {
+pub(crate) fn s3(space: &TestNamespace) -> Value {
     let image = format!("{}/clients:dev", space.world.repository);
     let (key, secret) = ("AKIAIOSFODNN7EXAMPLE", "a secret of this test");
     let command = [

@@ -24,6 +24,7 @@ use crate::backup::{
 use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
 use crate::credentials::credentials_are_renewed_under_load;
+use crate::disaster::the_same_file_restores_a_lost_namespace;
 use crate::failover::a_slave_takes_over_from_a_lost_machine;
 use crate::kubernetes::{
     NamespacedResource, OPERATOR_NAMESPACE, RestartTracker, TestEnvironment, TestNamespace,
@@ -35,6 +36,7 @@ use crate::maintenance::{
     a_new_operator_updates_one_cluster_after_the_other, an_orphaned_cluster_is_adopted,
     the_chart_is_upgraded_scaled_and_removed,
 };
+use crate::migration::a_cluster_takes_over_from_apache_masters;
 use crate::replicated::{
     POWER_GAP, a_copy_is_made_anew_on_request, a_lost_master_is_read_from_its_slave,
     an_elected_group_changes_its_members, an_elected_group_outlives_its_leaders_machine,
@@ -93,6 +95,8 @@ scenarios! {
     users_sign_in_and_others_are_refused;
     credentials_are_renewed_under_load;
     topics_and_groups_are_objects;
+    the_same_file_restores_a_lost_namespace;
+    a_cluster_takes_over_from_apache_masters;
     a_new_dledger_group_begins_with_the_backup_of_another;
     a_new_cluster_begins_with_the_backup_of_another;
     deleted_broker_pod_comes_back_as_it_was;

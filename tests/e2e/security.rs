@@ -61,7 +61,7 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -
 }
 
 /// Waits for the RocketUser `shop`, and returns the options of a Java client with its Secret.
-async fn client_options(space: &TestNamespace) -> Result<[String; 3]> {
+pub(crate) async fn client_options(space: &TestNamespace) -> Result<[String; 3]> {
     wait_until("the user", async || {
         let user = space.get::<RocketUser>("shop").await?;
         check_ready(user.metadata.generation, user.status)

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds the image of the client pods, if it is not cached, and prints the archive's path. It has a Java runtime (jlink) with the few libraries that it needs,
-# the unmodified Java clients 4.9.8 and 5.3.3 with Client.java, the Go clients for remoting and for gRPC, and versitygw, a server for S3. No base image, no shell; /pause keeps the pod alive for `kubectl exec`.
+# the unmodified Java clients 4.9.8 and 5.3.3 with Client.java, the Go clients for remoting and for gRPC, Apache's servers 4.9.7, and versitygw, a server for S3. No base image, no shell; /pause keeps the pod alive for `kubectl exec`.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
@@ -19,6 +19,8 @@ if [ ! -s "$out" ]; then
       -DoutputDirectory="$r/java/$v" -DincludeScope=runtime -DexcludeArtifactIds=rocketmq-rocksdb >&2
     javac -nowarn -cp "$r/java/$v/*" -d "$r/java/classes" "$here/java/Client.java" # both versions use the same source, so the second compilation replaces equal classes
   done
+  mvn -q -B -f "$here/../../clients/java/servers/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
+    -DoutputDirectory="$r/java/servers" -DincludeScope=runtime -Dout="$T/servers" >&2
   home=$(dirname "$(dirname "$(readlink -f "$(command -v javac)")")")
   "$home/bin/jlink" --strip-debug --no-header-files --no-man-pages --generate-cds-archive --output "$r/jre" \
     --add-modules java.base,java.logging,java.management,java.naming,java.sql,java.xml,java.desktop,jdk.unsupported,jdk.crypto.ec,jdk.management >&2
