@@ -30,7 +30,7 @@ use operator_core::plan::{
     ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
     PodRestartUrgency, recorded_keys, requested_size,
 };
-use operator_core::validate::ValidatedClusterSpec;
+use operator_core::validate::{ValidatedClusterSpec, size_bytes};
 use operator_executor::{ClusterAdmin, with_existing_brokers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -185,9 +185,13 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
             let waited = super::status::now().0.as_second() - since.0.as_second();
             created <= since && waited >= ONLINE_RESIZE_SECONDS
         });
+    // A volume that is large enough keeps its old request.
+    let capacity = (claim.status.as_ref()).and_then(|s| s.capacity.as_ref()?.get("storage"));
+    let sizes = requested_size(claim).into_iter();
+    let sizes = sizes.chain(capacity.map(|size| size.0.clone()));
     let observed = ObservedClaim {
         metadata: claim.metadata.clone(),
-        size: requested_size(claim)?,
+        size: sizes.max_by_key(|size| size_bytes(size))?,
         needs_remount,
     };
     Some((name.to_owned(), observed))

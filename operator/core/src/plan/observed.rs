@@ -95,7 +95,7 @@ impl ObservedCluster {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedClaim {
     pub metadata: ObjectMeta,
-    /// The size that it asks for, such as `20Gi`.
+    /// The larger of its request and its capacity, such as `20Gi`.
     pub size: String,
     /// Its volume has grown, and the file system does not follow while the pod runs.
     pub needs_remount: bool,

@@ -68,6 +68,26 @@ async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() 
 }
 
 #[tokio::test]
+async fn volumes_that_are_larger_than_their_request_count_as_grown() {
+    let (fake, context) = running(sized("1Gi")).await;
+    fake.user_applies("demo", sized("2Gi"));
+    let mut uids = Vec::new();
+    for _ in 0..4 {
+        for claim in ["data-demo-broker-0-0", "data-demo-broker-0-1"] {
+            fake.edit("persistentvolumeclaims", claim, |claim| {
+                claim["status"]["capacity"]["storage"] = json!("10Gi");
+            });
+        }
+        reconcile_once(&fake, &context, "demo").await.unwrap();
+        fake.tick();
+        uids.push(fake.get("statefulsets", "demo-broker-0").unwrap()["metadata"]["uid"].take());
+    }
+    assert_eq!(template_size(&fake), "2Gi");
+    uids.dedup();
+    assert_eq!(uids.len(), 1, "the StatefulSet is made again only once");
+}
+
+#[tokio::test]
 async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
     let spec = |size: &str, policy: &str| {
         json!({"mode": "single-master", "security": {"authentication": {}, "tls": {}},
