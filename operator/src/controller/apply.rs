@@ -46,6 +46,15 @@ pub(super) async fn apply(
     };
     let (optional, needed): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_for_people);
+    let policies = async {
+        let (wanted, live) = (&objects.network_policies, &seen.network_policies);
+        if seen.stateful_sets.is_empty() {
+            // The first pods must not start open to everybody.
+            apply_all(context, cluster, wanted, live).await?;
+            return Ok(Vec::new());
+        }
+        apply_optional(context, cluster, wanted, live).await
+    };
     let (.., services, budgets, policies) = futures::try_join!(
         apply_all(
             context,
@@ -62,12 +71,7 @@ pub(super) async fn apply(
             &objects.pod_disruption_budgets,
             &seen.pod_disruption_budgets,
         ),
-        apply_optional(
-            context,
-            cluster,
-            &objects.network_policies,
-            &seen.network_policies,
-        ),
+        policies,
     )?;
     let changed = apply_all(
         context,

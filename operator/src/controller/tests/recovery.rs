@@ -68,6 +68,27 @@ async fn a_grpc_service_whose_name_and_port_are_taken_holds_nothing_else_back() 
 }
 
 #[tokio::test]
+async fn a_new_cluster_does_not_start_without_its_network_policy() {
+    let mut spec = multi_master();
+    spec["networkPolicy"] = json!({"enabled": true});
+    let name = running(spec.clone())
+        .await
+        .0
+        .names("networkpolicies")
+        .remove(0);
+    let fake = FakeKube::default();
+    let metadata = json!({"name": name, "namespace": "shop"});
+    fake.insert("networkpolicies", json!({"metadata": metadata}));
+    fake.user_applies("demo", spec);
+    let context = fake.context();
+    let _ = reconcile_once(&fake, &context, "demo").await;
+    assert_eq!(fake.names("statefulsets"), [""; 0]);
+    fake.remove("networkpolicies", &name);
+    converge(&fake, &context, "demo").await;
+    assert!(fake.all_are_ready());
+}
+
+#[tokio::test]
 async fn volumes_that_are_larger_than_their_request_count_as_grown() {
     let (fake, context) = running(sized("1Gi")).await;
     fake.user_applies("demo", sized("2Gi"));
