@@ -78,6 +78,11 @@ pub(super) async fn label(
         let note = json!({ANNOTATION_LABELS: Some(&keys).filter(|keys| !keys.is_empty())});
         let patch = json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": note}});
         let name = meta.name.as_deref().unwrap_or_default();
+        // No watch reports a claim.
+        let namespace = cluster.namespace().unwrap_or_default();
+        context
+            .snapshots
+            .invalidate(&namespace, &cluster.name_any());
         let claims = api::<PersistentVolumeClaim>(context, cluster);
         match claims
             .patch(name, &PatchParams::default(), &Patch::Merge(patch))

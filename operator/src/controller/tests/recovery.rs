@@ -109,6 +109,20 @@ async fn volumes_that_are_larger_than_their_request_count_as_grown() {
 }
 
 #[tokio::test]
+async fn a_claim_gets_a_lost_label_back_with_one_write() {
+    let spec = json!({"mode": "single-master", "labels": {"team": "shop"}});
+    let (fake, context) = running(spec).await;
+    fake.edit("persistentvolumeclaims", "data-demo-broker-0-0", |claim| {
+        claim["metadata"]["labels"]["team"] = json!("other");
+    });
+    context.snapshots.watch_started();
+    let before = fake.state().writes.len();
+    nodes::reconcile_times(&fake, &context, 3).await;
+    let writes = fake.state().writes.split_off(before);
+    assert_eq!(writes.len(), 1, "{writes:?}");
+}
+
+#[tokio::test]
 async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
     let spec = |size: &str, policy: &str| {
         json!({"mode": "single-master", "security": {"authentication": {}, "tls": {}},
