@@ -351,6 +351,9 @@ impl FakeKube {
             .split('/')
             .filter(|s| !s.is_empty())
             .collect();
+        if let [.., "v1", "nodes", name] = segments[..] {
+            return self.state().node(name);
+        }
         let at = segments
             .iter()
             .position(|s| *s == "namespaces")

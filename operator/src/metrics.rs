@@ -4,7 +4,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use operator_core::status::{DEGRADED, PROGRESSING, READY, UPDATE_PENDING};
+use operator_core::status::{
+    DEGRADED, PROGRESSING, READY, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS, UPDATE_PENDING,
+};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -28,7 +30,14 @@ struct ConditionMetricLabels {
 }
 
 /// The conditions that are reported. The others repeat them for other tools.
-const CONDITIONS: [&str; 4] = [READY, PROGRESSING, DEGRADED, UPDATE_PENDING];
+const CONDITIONS: [&str; 6] = [
+    READY,
+    PROGRESSING,
+    DEGRADED,
+    UPDATE_PENDING,
+    SURVIVES_NODE_LOSS,
+    SURVIVES_ZONE_LOSS,
+];
 
 /// The operator's metrics.
 pub struct OperatorMetrics {

@@ -30,6 +30,9 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 rules:
 {{ include "operator.workloadRules" . }}
+- apiGroups: [""]
+  resources: [nodes]         # their zones, for the condition SurvivesZoneLoss
+  verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -22,6 +22,7 @@ pub mod ports;
 pub mod security;
 pub mod spec_hash;
 pub mod status;
+pub mod survival;
 pub mod topics;
 pub mod upgrade_queue;
 pub mod validate;

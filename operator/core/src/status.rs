@@ -14,6 +14,7 @@ mod console;
 mod failover;
 mod remedies;
 mod scale_in;
+mod survival;
 
 use std::fmt::Write as _;
 
@@ -23,9 +24,10 @@ use k8s_openapi::jiff::Timestamp;
 pub use self::failover::new_elections;
 use self::remedies::with_remedy;
 pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
+pub use self::survival::{SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS};
 use crate::api::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
-    NameServersStatus, RocketClusterStatus, ScaleInStatus,
+    NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus, ScaleInStatus,
 };
 use crate::build::{
     BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
@@ -196,7 +198,7 @@ pub fn status(
     }
     says.extend(warning.status.then_some(warning));
 
-    RocketClusterStatus {
+    let mut status = RocketClusterStatus {
         observed_generation: generation,
         operator_version: Some(cluster.operator_version.clone()),
         version: settings_version(plan),
@@ -230,7 +232,10 @@ pub fn status(
         )),
         ready_brokers: Some(format!("{brokers_well}/{brokers}")),
         ready_name_servers: Some(format!("{name_servers_well}/{name_servers}")),
-    }
+    };
+    let survives = survival::conditions(cluster, &status, previous, now);
+    status.conditions.extend(survives);
+    status
 }
 
 /// No send through this cluster's name servers reaches a group that has not taken over.
@@ -377,6 +382,21 @@ fn name_servers_status(
         http_address: Some(format!("http://{client}:{NAME_SERVER_PORT}")),
         external_address: observed.external.name_servers.clone(),
         nodes: Some(node_list.join(";")),
+        pods: (desired_pods(cluster).into_iter().rev())
+            .filter(|wanted| wanted.component == ClusterComponent::NameServer)
+            .map(|wanted| NameServerPodStatus {
+                ready: check_healthy(observed, &wanted, None).is_ok(),
+                placement: placement(observed.pod(&wanted.pod)),
+                pod: wanted.pod,
+            })
+            .collect(),
+    }
+}
+
+fn placement(pod: Option<&ObservedPod>) -> PodPlacement {
+    PodPlacement {
+        node: pod.and_then(|pod| pod.node.clone()),
+        zone: pod.and_then(|pod| pod.zone.clone()),
     }
 }
 
@@ -981,6 +1001,7 @@ fn broker_status(
         up_to_date: pod.is_some() && !plan.outdated.iter().any(|o| o.pod == wanted.pod),
         version: report.and_then(|report| report.version.clone()),
         config_hash: report.and_then(|report| report.config_hash.clone()),
+        placement: placement(pod),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::controller::secrets::AdminClientCache;
 use crate::controller::snapshot::CompressedClusterSnapshot;
 use crate::controller::snapshot_cache::ClusterSnapshotCache;
 use crate::controller::topics::{MetadataObjectCache, UserSecretCache};
+use crate::controller::zones::NodeZoneCache;
 use crate::metrics::OperatorMetrics;
 
 /// The operator's name for the API server, as the owner of fields and the sender of events.
@@ -57,6 +58,7 @@ pub struct ReconcileContext {
     pub(crate) clients: AdminClientCache,
     pub(crate) passwords: UserSecretCache,
     pub(crate) elections: ElectionWatcher,
+    pub(crate) zones: NodeZoneCache,
     /// Limits how many clusters use the API server at the same time. A cluster that only waits for
     /// its servers has no slot, so it delays no other.
     slots: Semaphore,
@@ -94,6 +96,7 @@ impl ReconcileContext {
             clients: AdminClientCache::default(),
             passwords: UserSecretCache::default(),
             elections: ElectionWatcher::default(),
+            zones: NodeZoneCache::default(),
             slots: Semaphore::new(CONCURRENCY),
             reporter,
             failures: Mutex::default(),

@@ -19,6 +19,7 @@ mod status;
 pub mod topics;
 mod upgrade_queue;
 mod volumes;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

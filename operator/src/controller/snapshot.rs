@@ -22,7 +22,7 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::access::{self};
 use operator_core::build::{
     ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, CLAIM, ClusterComponent,
-    LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY, REBUILD_ACCEPT_LOSS,
+    LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, LABEL_ZONE, MANAGED_BY, REBUILD_ACCEPT_LOSS,
     enforces_auth, password_rotation_of, tls_of,
 };
 use operator_core::names;
@@ -122,7 +122,7 @@ pub(super) async fn read(
         stateful_sets,
         deployments,
         ingresses,
-        pods,
+        mut pods,
         claims,
     ) = futures::try_join!(
         metadata::<ServiceAccount>(context, cluster),
@@ -136,6 +136,7 @@ pub(super) async fn read(
         list::<Pod>(context, cluster),
         claims(context, cluster),
     )?;
+    context.zones.label(&context.client, &mut pods).await;
     Ok(LiveKubeObjects {
         service_accounts,
         config_maps: retain_owned(cluster, config_maps),
@@ -386,6 +387,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         ip: ip_of(pod),
         port: None,
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
+        zone: pod.labels().get(LABEL_ZONE).cloned(),
         node_ip: pod
             .status
             .as_ref()

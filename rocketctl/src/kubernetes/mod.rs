@@ -7,6 +7,7 @@ mod bundle;
 mod changes;
 mod promote;
 mod status;
+mod what_if;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use operator_core::api::RocketCluster;
 use operator_core::build::{
     ANNOTATION_REBUILD, ANNOTATION_RESTART, LABEL_CLUSTER, LABEL_COMPONENT, REBUILD_ACCEPT_LOSS,
 };
+use operator_core::survival::FailureDomain;
 use serde_json::{Value, json};
 
 use crate::output::OutputFormat;
@@ -75,6 +77,17 @@ enum KubectlPluginCommand {
         /// File with the changed RocketCluster; nothing is applied
         #[arg(short = 'f', long = "file", value_name = "FILE")]
         file: Option<PathBuf>,
+    },
+    /// Show which topics the loss of a node or a zone would stop, and what could be lost
+    WhatIf {
+        #[command(flatten)]
+        target: TargetClusterArgs,
+        /// What is lost: `node/NAME` or `zone/NAME`
+        #[arg(long, value_name = "KIND/NAME")]
+        lose: FailureDomain,
+        /// Output format
+        #[arg(short = 'o', long, value_enum, default_value_t)]
+        output: OutputFormat,
     },
     /// Restart all pods one after the other, slaves before their masters
     Roll {
@@ -182,6 +195,11 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             );
             kubectl.json_opt(&["get", "rocketcluster", name, "--ignore-not-found"])
         }),
+        KubectlPluginCommand::WhatIf {
+            target,
+            lose,
+            output,
+        } => what_if::run(&kubectl, &kubectl.cluster(&target)?, &lose, output),
         KubectlPluginCommand::Roll {
             target,
             component,

@@ -20,13 +20,13 @@ use crate::admin::failover::{self, BrokerElectionMode};
 use crate::client::block_on;
 
 /// A port of a pod at a local address, until this is dropped.
-struct ForwardedPort {
+pub(super) struct ForwardedPort {
     kubectl: Child,
-    address: String,
+    pub(super) address: String,
 }
 
 impl ForwardedPort {
-    fn open(kubectl: &Kubectl, pod: &str, port: i32) -> Result<Self> {
+    pub(super) fn open(kubectl: &Kubectl, pod: &str, port: i32) -> Result<Self> {
         let (target, ports) = (format!("pod/{pod}"), format!(":{port}"));
         let mut command =
             kubectl.command(&["port-forward", "--address=127.0.0.1", &target, &ports]);
@@ -96,7 +96,7 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
 }
 
 /// The user and the certificate of the broker in this pod.
-fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Result<ClientConfig> {
+pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Result<ClientConfig> {
     let pod: Pod = serde_json::from_value(kubectl.json(&["get", "pod", pod])?)?;
     let spec = pod.spec.unwrap_or_default();
     let mut config = ClientConfig::default();

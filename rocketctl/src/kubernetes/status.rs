@@ -6,7 +6,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use operator_core::api::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, RocketCluster, RocketClusterStatus,
 };
-use operator_core::status::{DEGRADED, PROGRESSING, READY, UPDATE_PENDING};
+use operator_core::status::{
+    DEGRADED, PROGRESSING, READY, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS, UPDATE_PENDING,
+};
 
 use crate::output::{TextTable, format_duration, print};
 
@@ -60,6 +62,11 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     for kind in [DEGRADED, PROGRESSING] {
         if let Some(says) = condition(status, kind).filter(|c| c.status == "True") {
             out += &format!("  {kind}: {}\n", says.message);
+        }
+    }
+    for kind in [SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS] {
+        if let Some(says) = condition(status, kind) {
+            out += &format!("  {kind} is {}: {}\n", says.status, says.message);
         }
     }
     for asked in &status.overrides {

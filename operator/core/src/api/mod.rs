@@ -56,7 +56,7 @@ pub use security::{
 use serde_json::json;
 pub use status::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, ClusterWaitStatus, GrpcEndpointStatus,
-    NameServersStatus, RocketClusterStatus,
+    NameServerPodStatus, NameServersStatus, PodPlacement, RocketClusterStatus,
 };
 pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 

@@ -26,8 +26,8 @@ pub struct RocketClusterStatus {
     /// waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true,
-    /// Reconciling, Stalled and SecurityWarning.
+    /// Conditions: Ready, Progressing, Degraded, UpdatePending, SurvivesNodeLoss, SurvivesZoneLoss;
+    /// and while they are true, Reconciling, Stalled and SecurityWarning.
     #[serde(default)]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
@@ -122,6 +122,31 @@ pub struct NameServersStatus {
     /// The addresses of all name servers, separated by `;`, for tools that must reach each of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<String>,
+    /// One row for each name server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pods: Vec<NameServerPodStatus>,
+}
+
+/// One name server.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub struct NameServerPodStatus {
+    /// Its pod.
+    pub pod: String,
+    /// Whether the pod is ready and answers the operator.
+    pub ready: bool,
+    #[serde(flatten)]
+    pub placement: PodPlacement,
+}
+
+// Where a pod runs. A doc comment would become part of the description of each row.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+pub struct PodPlacement {
+    /// The node of its pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The zone of that node, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// Where clients that speak gRPC (5.x) connect. They find all brokers from there.
@@ -229,4 +254,6 @@ pub struct BrokerStatus {
     /// Hash of the configuration file with which the broker started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_hash: Option<String>,
+    #[serde(flatten)]
+    pub placement: PodPlacement,
 }

@@ -39,6 +39,7 @@ use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+pub(crate) use pod::without_master_spread;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
 
 use crate::api::{BrokerStatusRole, ClusterMode, ExternalAccessType, GROUP, VERSION};
@@ -82,6 +83,8 @@ pub const LABEL_GROUP: &str = "rocketcluster.io/group";
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
 /// The label in which Kubernetes gives the name of a StatefulSet's pod.
 pub const LABEL_POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+/// The label in which Kubernetes gives the zone of a node; newer versions copy it to its pods.
+pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 /// Marks objects that the operator may delete when they are no longer wanted.
 pub const LABEL_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Value of [`LABEL_MANAGED_BY`].

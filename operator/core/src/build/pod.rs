@@ -15,14 +15,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, access, backup, console, labels, names,
-    security, selector,
+    CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, LABEL_ZONE, access, backup, console, labels,
+    names, security, selector,
 };
-use crate::api::{self, AntiAffinity};
+use crate::api::{self, AntiAffinity, ClusterMode};
 use crate::validate::ValidatedClusterSpec;
 
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
+
+/// The label in which Kubernetes gives the ordinal of a StatefulSet's pod.
+const LABEL_ORDINAL: &str = "apps.kubernetes.io/pod-index";
 
 pub(super) struct PodTemplateParams<'a> {
     pub(super) cluster: &'a ValidatedClusterSpec,
@@ -282,6 +285,21 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     if pod.group.is_some() || !required {
         preferred.push(weighted(50, None));
     }
+    // Masters with a fixed role have the ordinal 0. All brokers share one template, so slaves avoid
+    // them, too; but two masters avoid each other twice, since the scheduler counts both sides.
+    if pod.group.is_some() && pod.cluster.mode != ClusterMode::DLedger {
+        let mut masters = weighted(50, None);
+        let selector = masters
+            .pod_affinity_term
+            .label_selector
+            .get_or_insert_default();
+        let labels = selector.match_labels.get_or_insert_default();
+        labels.insert(LABEL_ORDINAL.to_owned(), "0".to_owned());
+        let mut by_zone = masters.clone();
+        by_zone.weight = 25;
+        by_zone.pod_affinity_term.topology_key = LABEL_ZONE.to_owned();
+        preferred.extend([masters, by_zone]);
+    }
     Some(Affinity {
         pod_anti_affinity: Some(PodAntiAffinity {
             preferred_during_scheduling_ignored_during_execution: Some(preferred)
@@ -293,10 +311,31 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     })
 }
 
+/// A template without the preferences that spread masters, as earlier versions made it.
+pub(crate) fn without_master_spread(template: &PodTemplateSpec) -> Option<PodTemplateSpec> {
+    let mut template = template.clone();
+    let apart = template
+        .spec
+        .as_mut()?
+        .affinity
+        .as_mut()?
+        .pod_anti_affinity
+        .as_mut()?;
+    let terms = apart
+        .preferred_during_scheduling_ignored_during_execution
+        .as_mut()?;
+    terms.retain(|term| {
+        let selector = term.pod_affinity_term.label_selector.as_ref();
+        let labels = selector.and_then(|selector| selector.match_labels.as_ref());
+        labels.is_none_or(|labels| !labels.contains_key(LABEL_ORDINAL))
+    });
+    Some(template)
+}
+
 fn default_spread(pod: &PodTemplateParams<'_>) -> Option<Vec<TopologySpreadConstraint>> {
     let one = TopologySpreadConstraint {
         max_skew: 1,
-        topology_key: "topology.kubernetes.io/zone".to_owned(),
+        topology_key: LABEL_ZONE.to_owned(),
         when_unsatisfiable: "ScheduleAnyway".to_owned(),
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), pod.group)),

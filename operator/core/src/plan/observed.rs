@@ -120,6 +120,8 @@ pub struct ObservedPod {
     pub port: Option<i32>,
     /// The node on which it runs.
     pub node: Option<String>,
+    /// The zone of its node, if that is known.
+    pub zone: Option<String>,
     /// IP of its node.
     pub node_ip: Option<String>,
     /// Revision of the pod template from which it was created.

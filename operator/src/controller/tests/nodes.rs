@@ -131,3 +131,34 @@ async fn an_accepted_loss_does_not_count_for_a_broker_that_runs() {
     assert_eq!(condition(&fake, "demo", "Degraded").1, "RebuildRefused");
     assert_eq!(claims(&fake), before);
 }
+
+/// Gives the pods of a `2m-2s-sync` cluster these nodes, brokers first, and lets a new operator look.
+async fn place(fake: &FakeKube, nodes: [&str; 6]) {
+    for (pod, node) in fake.names("pods").iter().zip(nodes) {
+        fake.edit("pods", pod, |pod| pod["spec"]["nodeName"] = json!(node));
+    }
+    reconcile_times(fake, &fake.context(), 1).await;
+}
+
+#[tokio::test]
+async fn the_status_names_the_node_and_the_zone_whose_loss_stops_all_sends() {
+    let (fake, _) = running(json!({"mode": "2m-2s-sync"})).await;
+    let told = |kind: &str| {
+        let (truth, reason, message) = condition(&fake, "demo", kind);
+        format!("{truth} {reason}: {message}")
+    };
+    place(&fake, ["a1", "b1", "c1", "b1", "a1", "c1"]).await;
+    assert_eq!(
+        told("SurvivesNodeLoss"),
+        "False SendsStop: without node/b1, no group takes sends; without node/a1, broker-0 takes no sends; without node/c1, broker-1 takes no sends"
+    );
+    place(&fake, ["a1", "b1", "c1", "b2", "a1", "c1"]).await;
+    assert!(told("SurvivesNodeLoss").starts_with("True OtherGroupsTakeSends"));
+    assert!(told("SurvivesZoneLoss").starts_with("False SendsStop: without zone/b,"));
+    fake.state().forbidden = ["nodes"].into();
+    place(&fake, ["a1", "b1", "c1", "b2", "a1", "a1"]).await;
+    assert!(told("SurvivesNodeLoss").starts_with("False NoNameServer: without node/a1,"));
+    assert!(told("SurvivesZoneLoss").starts_with("Unknown ZoneUnknown"));
+    assert_eq!(kstatus(&fake, "demo"), "Current");
+    assert_eq!(fake.state().warnings, [""; 0]);
+}

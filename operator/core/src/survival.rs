@@ -1,0 +1,236 @@
+//! Predicts what the loss of a node or a zone does to a cluster (`docs/node-loss.md`).
+//!
+//! The prediction needs only the spec and the status. So the operator's conditions and
+//! `kubectl rocket what-if` agree, and the plugin needs no permission to read Nodes. Pods that are
+//! not ready now count as lost, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+use serde::Serialize;
+
+use crate::api::{
+    BrokerStatus, BrokerStatusRole, ClusterMode, DataDurability, PodPlacement, RocketClusterStatus,
+};
+use crate::names;
+use crate::plan::scaling::TopicSummary;
+use crate::validate::{FailoverStage, ValidatedClusterSpec};
+
+/// What fails as a whole.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureDomain {
+    Node(String),
+    Zone(String),
+}
+
+impl FailureDomain {
+    fn contains(&self, placement: &PodPlacement) -> bool {
+        match self {
+            Self::Node(name) => placement.node.as_ref() == Some(name),
+            Self::Zone(name) => placement.zone.as_ref() == Some(name),
+        }
+    }
+}
+
+impl FromStr for FailureDomain {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.split_once('/').filter(|(_, name)| !name.is_empty()) {
+            Some(("node", name)) => Ok(Self::Node(name.to_owned())),
+            Some(("zone", name)) => Ok(Self::Zone(name.to_owned())),
+            _ => Err("expected node/NAME or zone/NAME".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for FailureDomain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(name) => write!(f, "node/{name}"),
+            Self::Zone(name) => write!(f, "zone/{name}"),
+        }
+    }
+}
+
+/// The acknowledged messages of a group that are gone if the lost volumes never come back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub enum MessagesAtRisk {
+    Nothing,
+    /// Those that the remaining brokers have not copied yet.
+    Newest,
+    All,
+}
+
+/// What a broker group can do after a loss, when its elections are over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BrokerGroupPrediction {
+    /// `brokerName`.
+    pub name: String,
+    /// It answers sends with `SEND_OK`.
+    pub takes_sends: bool,
+    /// Consumers can read its messages.
+    pub is_readable: bool,
+    pub at_risk: MessagesAtRisk,
+}
+
+/// What a cluster can do after a loss.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LossPrediction {
+    pub lost_pods: Vec<String>,
+    /// Ready name servers that are left. Without any, clients that start find no broker.
+    pub name_servers: usize,
+    pub groups: Vec<BrokerGroupPrediction>,
+}
+
+/// The topics that a loss affects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AffectedTopics {
+    /// No group takes their messages.
+    pub stopped: BTreeSet<String>,
+    /// Ordered topics that lose some of their queues, and with them some of their keys.
+    pub partly_stopped: BTreeSet<String>,
+    /// Some of their messages cannot be read.
+    pub unreadable: BTreeSet<String>,
+}
+
+impl LossPrediction {
+    /// What this means for the topics, which are given by `brokerName`.
+    pub fn affected_topics(
+        &self,
+        topics: &BTreeMap<String, BTreeMap<String, TopicSummary>>,
+    ) -> AffectedTopics {
+        let mut affected = AffectedTopics::default();
+        let mut writable = BTreeSet::new();
+        for group in &self.groups {
+            for (name, topic) in topics.get(&group.name).into_iter().flatten() {
+                if !group.is_readable {
+                    affected.unreadable.insert(name.clone());
+                }
+                if topic.write_queues == 0 {
+                    continue;
+                }
+                if group.takes_sends {
+                    writable.insert(name);
+                    continue;
+                }
+                affected.stopped.insert(name.clone());
+                if topic.ordered {
+                    affected.partly_stopped.insert(name.clone());
+                }
+            }
+        }
+        affected.stopped.retain(|name| !writable.contains(name));
+        (affected.partly_stopped).retain(|name| writable.contains(name));
+        affected
+    }
+}
+
+/// All name servers and brokers with their places.
+pub fn placements(status: &RocketClusterStatus) -> impl Iterator<Item = (&String, &PodPlacement)> {
+    let name_servers = status.name_servers.iter().flat_map(|all| &all.pods);
+    let brokers = status.brokers.iter().map(|row| (&row.pod, &row.placement));
+    (name_servers.map(|row| (&row.pod, &row.placement))).chain(brokers)
+}
+
+/// What the cluster can do after it has lost all pods in `lost` at once.
+pub fn predict(
+    cluster: &ValidatedClusterSpec,
+    status: &RocketClusterStatus,
+    lost: &FailureDomain,
+) -> LossPrediction {
+    let all = || status.name_servers.iter().flat_map(|all| &all.pods);
+    let name_servers = (all().filter(|row| row.ready && !lost.contains(&row.placement))).count();
+    let has_controller = name_servers > all().count() / 2;
+    // The rows are sorted by group.
+    let groups = status.brokers.chunk_by(|a, b| a.name == b.name);
+    LossPrediction {
+        lost_pods: (placements(status).filter(|(_, place)| lost.contains(place)))
+            .map(|(pod, _)| pod.clone())
+            .collect(),
+        name_servers,
+        groups: groups
+            .filter_map(|brokers| predict_group(cluster, brokers, lost, has_controller))
+            .collect(),
+    }
+}
+
+fn predict_group(
+    cluster: &ValidatedClusterSpec,
+    brokers: &[BrokerStatus],
+    lost: &FailureDomain,
+    has_controller: bool,
+) -> Option<BrokerGroupPrediction> {
+    let first = brokers.first()?;
+    let group = names::group_of(&first.pod)?;
+    let (gone, left): (Vec<_>, Vec<_>) = (brokers.iter().filter(|broker| broker.ready))
+        .partition(|broker| lost.contains(&broker.placement));
+    let is_master = |broker: &&BrokerStatus| broker.role == Some(BrokerStatusRole::Master);
+    let is_open = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);
+    let is_sync = cluster.mode == ClusterMode::MasterSlaveSync;
+    // `copies`: the brokers that are sure to have an acknowledged message.
+    let (takes_sends, is_readable, copies) = match cluster.failover.stage(group) {
+        _ if cluster.mode == ClusterMode::DLedger => {
+            let majority = brokers.len() / 2 + 1;
+            let has_leader = left.len() >= majority;
+            (has_leader && left.iter().any(is_open), has_leader, majority)
+        }
+        FailoverStage::On(durability) => {
+            // Without the controller nobody is elected, and the master waits for a lost slave.
+            let keeps_master = left.iter().any(is_master);
+            let goes_on = has_controller || keeps_master && gone.is_empty();
+            let needs_slave = is_sync && durability == DataDurability::Required;
+            (
+                goes_on && left.len() > usize::from(needs_slave) && left.iter().any(is_open),
+                keeps_master || has_controller && !left.is_empty(),
+                if is_sync { gone.len() + left.len() } else { 1 },
+            )
+        }
+        FailoverStage::Off | FailoverStage::Leaving => {
+            let copies = if is_sync { required_copies(cluster) } else { 1 };
+            let master = left.iter().copied().find(is_master);
+            let reads_slaves = !is_set(cluster, "slaveReadEnable", "false");
+            (
+                master.as_ref().is_some_and(is_open) && left.len() >= copies,
+                master.is_some() || reads_slaves && !left.is_empty(),
+                copies,
+            )
+        }
+    };
+    let at_risk = if left.is_empty() && !gone.is_empty() {
+        MessagesAtRisk::All
+    } else if gone.iter().any(is_master) && gone.len() >= copies {
+        MessagesAtRisk::Newest
+    } else {
+        MessagesAtRisk::Nothing
+    };
+    Some(BrokerGroupPrediction {
+        name: first.name.clone(),
+        takes_sends: takes_sends && !cluster.broker.closed.contains_key(&group),
+        is_readable,
+        at_risk,
+    })
+}
+
+fn is_set(cluster: &ValidatedClusterSpec, key: &str, value: &str) -> bool {
+    let given = cluster.broker.config.get(key);
+    given.is_some_and(|given| given.trim().eq_ignore_ascii_case(value))
+}
+
+/// The copies without which a synchronous master with a fixed role acknowledges nothing.
+fn required_copies(cluster: &ValidatedClusterSpec) -> usize {
+    let number = |key: &str| cluster.broker.config.get(key)?.trim().parse().ok();
+    let adapts = is_set(cluster, "enableAutoInSyncReplicas", "true");
+    let asked = [
+        number("minInSyncReplicas"),
+        number("inSyncReplicas").filter(|_| !adapts),
+    ];
+    asked.into_iter().flatten().fold(2, usize::max)
+}
+
+#[cfg(test)]
+mod tests;

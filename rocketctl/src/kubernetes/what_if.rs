@@ -1,0 +1,179 @@
+//! `kubectl rocket what-if`: what the loss of a node or a zone would do. It changes nothing.
+//!
+//! The placement comes from the status, and the topics from the masters, which are reached as in
+//! [`super::promote`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use admin::AdminClient;
+use anyhow::{Context as _, Result, ensure};
+use operator_core::api::{BrokerStatusRole, RocketCluster, RocketClusterStatus};
+use operator_core::build::BROKER_PORT;
+use operator_core::plan::scaling::TopicSummary;
+use operator_core::survival::{
+    AffectedTopics, FailureDomain, LossPrediction, MessagesAtRisk, placements, predict,
+};
+use operator_core::validate::{OperatorDefaults, validate};
+use remoting::RemotingClient;
+use serde::Serialize;
+
+use super::Kubectl;
+use super::promote::{ForwardedPort, client_config};
+use crate::client::block_on;
+use crate::output::{OutputFormat, TextTable, print};
+
+#[derive(Serialize)]
+struct WhatIfReport {
+    #[serde(flatten)]
+    prediction: LossPrediction,
+    /// `None` if a master could not be asked.
+    topics: Option<AffectedTopics>,
+}
+
+pub(super) fn run(
+    kubectl: &Kubectl,
+    object: &RocketCluster,
+    lost: &FailureDomain,
+    output: OutputFormat,
+) -> Result<()> {
+    let cluster = validate(object, &OperatorDefaults::default())?;
+    let status = object.status.clone().unwrap_or_default();
+    let prediction = predict(&cluster, &status, lost);
+    // A misspelt name must not look like good news.
+    ensure!(
+        !prediction.lost_pods.is_empty(),
+        "the status of {} has no pod in {lost}; it has: {}",
+        cluster.name,
+        domains(&status).join(", ")
+    );
+    let topics = match read_topics(kubectl, &cluster.name, &status) {
+        Ok(topics) => Some(prediction.affected_topics(&topics)),
+        Err(error) => {
+            eprintln!("warning: the topics are unknown: {error:#}");
+            None
+        }
+    };
+    let report = WhatIfReport { prediction, topics };
+    output.show(&report, || print(&text(&report, lost)))
+}
+
+fn domains(status: &RocketClusterStatus) -> Vec<String> {
+    let all = placements(status).flat_map(|(_, place)| {
+        let node = place.node.clone().map(FailureDomain::Node);
+        node.into_iter()
+            .chain(place.zone.clone().map(FailureDomain::Zone))
+    });
+    BTreeSet::from_iter(all)
+        .iter()
+        .map(ToString::to_string)
+        .collect()
+}
+
+/// The topics of each group, by `brokerName`.
+fn read_topics(
+    kubectl: &Kubectl,
+    cluster: &str,
+    status: &RocketClusterStatus,
+) -> Result<BTreeMap<String, BTreeMap<String, TopicSummary>>> {
+    let mut topics = BTreeMap::new();
+    for group in status.brokers.chunk_by(|a, b| a.name == b.name) {
+        let ready = group.iter().filter(|broker| broker.ready);
+        let broker = ready.max_by_key(|broker| broker.role == Some(BrokerStatusRole::Master));
+        let broker = broker.context("a group has no broker that is ready")?;
+        let config = client_config(kubectl, cluster, &broker.pod)?;
+        let port = ForwardedPort::open(kubectl, &broker.pod, BROKER_PORT)?;
+        let table = block_on(async {
+            let admin = AdminClient::new(RemotingClient::new(config), "");
+            Ok(admin.user_topics(&port.address, None).await?)
+        })?;
+        let rows = table.into_iter().flat_map(|table| table.topic_config_table);
+        let rows = rows.map(|(name, config)| (name, TopicSummary::from(&config)));
+        topics.insert(broker.name.clone(), rows.collect());
+    }
+    Ok(topics)
+}
+
+fn text(report: &WhatIfReport, lost: &FailureDomain) -> String {
+    let prediction = &report.prediction;
+    let mut out = format!("{lost} has {}\n", prediction.lost_pods.join(", "));
+    out += &match prediction.name_servers {
+        0 => "no name server is left: clients that start find no broker\n".to_owned(),
+        left => format!("name servers left: {left}\n"),
+    };
+    let mut table = TextTable::new(["GROUP", "SENDS", "CONSUMERS", "LOST WITH THE VOLUMES"]);
+    let verb = |goes_on: bool| if goes_on { "go on" } else { "stop" };
+    for group in &prediction.groups {
+        let at_risk = match group.at_risk {
+            MessagesAtRisk::Nothing => "nothing",
+            MessagesAtRisk::Newest => "the newest messages",
+            MessagesAtRisk::All => "all messages",
+        };
+        let row = [
+            group.name.as_str(),
+            verb(group.takes_sends),
+            verb(group.is_readable),
+            at_risk,
+        ];
+        table.row(row.map(str::to_owned));
+    }
+    out += &table.text();
+    let Some(topics) = &report.topics else {
+        return out;
+    };
+    for (title, names) in [
+        ("topics that take no sends", &topics.stopped),
+        (
+            "ordered topics that take only some keys",
+            &topics.partly_stopped,
+        ),
+        (
+            "topics with messages that cannot be read",
+            &topics.unreadable,
+        ),
+    ] {
+        let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
+        out += &format!(
+            "{title}: {}\n",
+            if names.is_empty() { "none" } else { &names }
+        );
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use operator_core::survival::BrokerGroupPrediction;
+
+    use super::*;
+
+    #[test]
+    fn a_prediction_in_words() {
+        let report = WhatIfReport {
+            prediction: LossPrediction {
+                lost_pods: vec!["demo-broker-0-0".to_owned()],
+                name_servers: 2,
+                groups: vec![BrokerGroupPrediction {
+                    name: "broker-0".to_owned(),
+                    takes_sends: false,
+                    is_readable: true,
+                    at_risk: MessagesAtRisk::Newest,
+                }],
+            },
+            topics: Some(AffectedTopics {
+                stopped: ["orders".to_owned()].into(),
+                ..AffectedTopics::default()
+            }),
+        };
+        assert_eq!(
+            text(&report, &"zone/a".parse().unwrap()),
+            "zone/a has demo-broker-0-0
+name servers left: 2
+GROUP     SENDS  CONSUMERS  LOST WITH THE VOLUMES
+broker-0  stop   go on      the newest messages
+topics that take no sends: orders
+ordered topics that take only some keys: none
+topics with messages that cannot be read: none
+"
+        );
+    }
+}
