@@ -7892,6 +7892,11 @@ spec:
                     - Automatic
                     - Manual
                     type: string
+                  skipImageCheck:
+                    description: |-
+                      With true, servers get a new image without the pod that first pulls and runs it, for example
+                      because a quota leaves no room for that pod. This also applies to changes of spec.image.
+                    type: boolean
                 type: object
             required:
             - mode
@@ -8032,6 +8037,9 @@ spec:
                     name:
                       description: Broker name; all brokers of a group have the same.
                       type: string
+                    node:
+                      description: The node of its pod.
+                      type: string
                     pod:
                       description: Its pod.
                       type: string
@@ -8056,6 +8064,9 @@ spec:
                     version:
                       description: Version of the broker.
                       type: string
+                    zone:
+                      description: The zone of that node, if it is known.
+                      type: string
                   required:
                   - name
                   - pod
@@ -8067,8 +8078,8 @@ spec:
               conditions:
                 default: []
                 description: |-
-                  Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true,
-                  Reconciling, Stalled and SecurityWarning.
+                  Conditions: Ready, Progressing, Degraded, UpdatePending, SurvivesNodeLoss, SurvivesZoneLoss;
+                  and while they are true, Reconciling, Stalled and SecurityWarning.
                 items:
                   properties:
                     lastTransitionTime:
@@ -8187,6 +8198,28 @@ spec:
                       The addresses of all name servers, separated by `;`, for tools that must reach
                       each of them.
                     type: string
+                  pods:
+                    description: One row for each name server.
+                    items:
+                      description: One name server.
+                      properties:
+                        node:
+                          description: The node of its pod.
+                          type: string
+                        pod:
+                          description: Its pod.
+                          type: string
+                        ready:
+                          description: Whether the pod is ready and answers the operator.
+                          type: boolean
+                        zone:
+                          description: The zone of that node, if it is known.
+                          type: string
+                      required:
+                      - pod
+                      - ready
+                      type: object
+                    type: array
                   ready:
                     description: Number of ready name servers.
                     format: int32

@@ -40,8 +40,8 @@ rules:
   resources: [networkpolicies, ingresses]
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
-  resources: [pods]          # delete: a rolling restart deletes pods that are not ready
-  verbs: [get, list, watch, delete]
+  resources: [pods]          # delete: a rolling restart deletes pods that are not ready; create: a pod checks a new image
+  verbs: [get, list, watch, create, delete]
 - apiGroups: [""]
   resources: [pods/eviction] # and evicts ready pods, which respects PodDisruptionBudgets
   verbs: [create]
@@ -66,6 +66,9 @@ rules:
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch]
+- apiGroups: [""]
+  resources: [nodes]         # their zones, for the condition SurvivesZoneLoss
+  verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

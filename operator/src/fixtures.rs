@@ -3,6 +3,7 @@
 //! kubelet, and the servers in the pods. Time passes only with `tick`.
 
 mod addresses;
+pub(crate) mod bad_changes;
 pub(crate) mod chaos;
 mod failover;
 mod groups;
@@ -298,13 +299,8 @@ impl FakeKube {
                 let mut pod = match there {
                     Some(mut pod) => {
                         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
-                        let bad = pod["spec"]["containers"][0]["image"]
-                            .as_str()
-                            .unwrap()
-                            .ends_with(":bad");
-                        if bad {
-                            pod["status"]["containerStatuses"] = json!([{"name": "x", "image": "", "imageID": "", "ready": false, "restartCount": 0,
-                                "state": {"waiting": {"reason": "ImagePullBackOff", "message": "no such image"}}}]);
+                        if let Some(failure) = bad_changes::failure_of(&pod) {
+                            bad_changes::set_state(&mut pod, &failure);
                         } else {
                             pod["metadata"]["annotations"]["alive"] = json!("yes");
                             let ready = if ready { "True" } else { "False" };
@@ -363,6 +359,7 @@ impl FakeKube {
             segments.get(at + 3).copied(),
             segments.get(at + 4).copied(),
         );
+        let plural = bad_changes::plural_of(plural, name, &body);
         let fault = self.inject_fault(parts.method == Method::GET);
         let mut state = self.state();
         match fault {
@@ -928,7 +925,10 @@ impl FakeKubeState {
         )
     }
 
-    fn create(&mut self, plural: &str, body: Value) -> Response<Body> {
+    fn create(&mut self, plural: &str, mut body: Value) -> Response<Body> {
+        if plural == bad_changes::IMAGE_CHECKS {
+            self.run_image_check(&mut body);
+        }
         let key = key(plural, body["metadata"]["name"].as_str().unwrap());
         self.writes.push(format!("POST {plural}/{}", key.2));
         if self.objects.contains_key(&key) {
@@ -947,11 +947,16 @@ impl FakeKubeState {
                 .filter_map(|part| part.split_once('='))
                 .collect()
         });
-        let first = (plural.to_owned(), String::new(), String::new());
-        let items: Vec<&Value> = self
-            .objects
-            .range(first..)
-            .take_while(|((p, ..), _)| p == plural)
+        let checks = (plural == "pods").then_some(bad_changes::IMAGE_CHECKS);
+        let items: Vec<&Value> = [plural]
+            .into_iter()
+            .chain(checks)
+            .flat_map(|plural| {
+                let first = (plural.to_owned(), String::new(), String::new());
+                self.objects
+                    .range(first..)
+                    .take_while(move |((p, ..), _)| p == plural)
+            })
             .filter(|(_, object)| {
                 let labels = &object["metadata"]["labels"];
                 wanted.iter().all(|(k, v)| labels[k] == *v)
@@ -1180,6 +1185,11 @@ impl ClusterAdmin for FakeKube {
     async fn is_elected(&self, broker: &str, _: bool) -> bool {
         let state = self.state();
         is_master(&state.replication(&state.pod_at(broker)))
+    }
+
+    async fn check_send(&self, master: &str, _: &str) -> Result<(), AdminRequestError> {
+        let checked = self.state().check_send(master);
+        checked.map_err(AdminRequestError::Refused)
     }
 
     async fn configure(

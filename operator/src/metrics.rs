@@ -104,7 +104,10 @@ impl Default for OperatorMetrics {
     }
 }
 
-fn condition_labels(namespace: &str, name: &str) -> [(ConditionMetricLabels, &'static str); 4] {
+fn condition_labels(
+    namespace: &str,
+    name: &str,
+) -> [(ConditionMetricLabels, &'static str); CONDITIONS.len()] {
     CONDITIONS.map(|condition| {
         let labels = ConditionMetricLabels {
             cluster_namespace: namespace.to_owned(),

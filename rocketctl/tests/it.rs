@@ -12,6 +12,8 @@ mod containers;
 mod disaster;
 #[path = "it/promote.rs"]
 mod promote;
+#[path = "it/rollback.rs"]
+mod rollback;
 #[path = "it/store.rs"]
 mod store;
 #[path = "it/tls.rs"]

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::clients::{ClientPod, JAVA};
 use crate::kubernetes::{OPERATOR_NAMESPACE, TestNamespace, condition, wait_until};
 use crate::replicated::{KEPT, POWER_GAP, check_send_gap};
+use crate::resilience::NodeLossPrediction;
 use crate::scenarios::{NAMESRV, RATE, cluster, node_of, wait_for_node};
 
 /// Clients that keep their first routes. Only forwarding and lent Services bring them to a new
@@ -107,9 +108,11 @@ pub(crate) async fn a_slave_takes_over_from_a_lost_machine(space: TestNamespace)
         (with_first_routes(&clients).start_traffic(JAVA[1], NAMESRV, "power", RATE)).await?;
     flow.phase().await?;
 
+    let prediction = NodeLossPrediction::ask(&space, "demo", &node).await?;
     world.script("node-down.sh", &[number, "kill"]).await?;
     let goes_on = async {
         let report = flow.phase().await?;
+        prediction.check(&space).await?;
         wait_until("the status to name the remedy", async || {
             let told = condition(&space.get("demo").await?, "Degraded", "True")?;
             ensure!(

@@ -17,6 +17,7 @@ mod kubernetes;
 mod maintenance;
 mod migration;
 mod replicated;
+mod resilience;
 mod scaling;
 mod scenarios;
 mod security;

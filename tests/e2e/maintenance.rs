@@ -24,9 +24,10 @@ use crate::kubernetes::{
 };
 use crate::scenarios::{NAMESRV, RATE, cluster, node_of, replace_all};
 
-/// All pods of all clusters in the namespace.
+/// All servers of all clusters in the namespace.
 async fn pods(space: &TestNamespace) -> Result<BTreeMap<String, Pod>> {
-    let pods = space.list::<Pod>("rocketcluster.io/cluster").await?;
+    let servers = "rocketcluster.io/component in (namesrv,broker)";
+    let pods = space.list::<Pod>(servers).await?;
     Ok(pods.into_iter().map(|pod| (pod.name_any(), pod)).collect())
 }
 

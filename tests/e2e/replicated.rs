@@ -21,6 +21,7 @@ use crate::kubernetes::{
     OPERATOR_NAMESPACE, POLL_INTERVAL, RestartTracker, TestEnvironment, TestNamespace, condition,
     expect_error_contains, is_ready, pod_incarnations, restarts, run, wait_until,
 };
+use crate::resilience::NodeLossPrediction;
 use crate::scenarios::{
     NAMESRV, RATE, cluster, needs_our_nodes, no_warnings, node_of, replace_all, wait_for_node,
 };
@@ -508,9 +509,16 @@ async fn lose_machine(
     let before = lives_of(&space.get::<Pod>(leader).await?);
     flow.phase().await?;
     with_failover.phase().await?;
+    let predictions = [
+        NodeLossPrediction::ask(space, "demo", node).await?,
+        NodeLossPrediction::ask(space, "sync", node).await?,
+    ];
     world.script("node-down.sh", &[number, "kill"]).await?;
     let goes_on = async {
         wait_for_new_leader(space, leader).await?;
+        for prediction in &predictions {
+            prediction.check(space).await?;
+        }
         anyhow::Ok((flow.phase().await?, with_failover.phase().await?))
     };
     let reports = goes_on.await;

@@ -44,6 +44,9 @@ use crate::replicated::{
     masters_with_async_slaves_serve_and_roll, masters_with_sync_slaves_serve_and_roll,
     modes_change_in_place_while_messages_flow, needs_three_nodes,
 };
+use crate::resilience::{
+    NodeLossPrediction, a_bad_change_undoes_itself, the_pods_of_a_lost_node_are_rebuilt,
+};
 use crate::scaling::a_group_comes_and_goes_while_messages_flow;
 use crate::security::users_sign_in_and_others_are_refused;
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
@@ -92,6 +95,7 @@ scenarios! {
     a_group_comes_and_goes_while_messages_flow;
     a_new_image_rolls_everything_one_by_one;
     a_changed_key_rolls_the_brokers_one_by_one;
+    a_bad_change_undoes_itself;
     users_sign_in_and_others_are_refused;
     credentials_are_renewed_under_load;
     topics_and_groups_are_objects;
@@ -121,6 +125,7 @@ scenarios! {
     the_chart_is_upgraded_scaled_and_removed: alone;
     a_new_operator_updates_one_cluster_after_the_other: alone;
     power_cut_of_a_node: alone, unless needs_our_nodes;
+    the_pods_of_a_lost_node_are_rebuilt: alone, unless needs_three_nodes;
     a_slave_takes_over_from_a_lost_machine: alone, unless needs_three_nodes;
     an_elected_group_outlives_its_leaders_machine: alone, unless needs_three_nodes;
 }
@@ -811,36 +816,7 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
             &json!({"spec": {"broker": {"config": {"listenPort": null, "brokerName": null}}}}),
         )
         .await?;
-    space.wait_ready("broken").await?;
-    a_wrong_tag_leaves_the_broker_running(&space).await
-}
-
-/// The only name server of `demo` gets an image that does not exist, so its broker turns unready.
-async fn a_wrong_tag_leaves_the_broker_running(space: &TestNamespace) -> Result<()> {
-    let before = pod_incarnations(&space.pods("demo", "broker").await?);
-    let image = json!({"tag": "no-such-tag", "pullPolicy": "Never"});
-    space
-        .patch("demo", &json!({"spec": {"image": image}}))
-        .await?;
-    wait_until("the operator to see the unready broker", async || {
-        let message = condition(&space.get("demo").await?, "Ready", "False")?;
-        ensure!(
-            message.contains("ErrImageNeverPull")
-                && message.contains("demo-broker-0-0 is not ready"),
-            "{message}"
-        );
-        Ok(())
-    })
-    .await?;
-    space
-        .patch("demo", &json!({"spec": {"image": null}}))
-        .await?;
-    space.wait_ready("demo").await?;
-    ensure!(
-        pod_incarnations(&space.pods("demo", "broker").await?) == before,
-        "the broker was restarted"
-    );
-    Ok(())
+    space.wait_ready("broken").await.map(drop)
 }
 
 async fn a_deleted_cluster_leaves_only_what_it_should(space: TestNamespace) -> Result<()> {
@@ -1024,7 +1000,9 @@ async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
         .start_traffic(JAVA[1], NAMESRV, "power", RATE)
         .await?;
 
+    let prediction = NodeLossPrediction::ask(&space, "demo", &victim).await?;
     world.script("node-down.sh", &[&number, "kill"]).await?;
+    let predicted = prediction.check(&space).await;
     let said = wait_until("the cluster to see it", async || {
         let cluster = space.get::<RocketCluster>("demo").await?;
         let degraded = condition(&cluster, "Degraded", "True")?;
@@ -1039,7 +1017,7 @@ async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
     .await;
     // The node is started again even after a failure, because other scenarios need it.
     world.script("node-up.sh", &[&number]).await?;
-    said?;
+    said.and(predicted)?;
     wait_for_node(world, &victim).await?;
     space.wait_ready("demo").await?;
     let report = flow.end().await?;

@@ -26,6 +26,18 @@ use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_send_check_fails_unless_a_message_is_acknowledged_and_read() {
+    let rig = TestCluster::start().await;
+    let (admin, master) = (RemotingClusterAdmin::default(), rig.broker_address());
+    for _ in 0..2 {
+        admin.check_send(&master, "broker-a").await.unwrap();
+    }
+    let write_only = BTreeMap::from([("brokerPermission".to_owned(), "2".to_owned())]);
+    admin.configure(&master, &write_only).await.unwrap();
+    admin.check_send(&master, "broker-a").await.unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
     let rig = TestCluster::start().await;
     let directory = tempfile::tempdir().unwrap();

@@ -74,8 +74,8 @@ capabilities: {drop: [ALL]}
   resources: [networkpolicies, ingresses]
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
-  resources: [pods]          # delete: a rolling restart deletes pods that are not ready
-  verbs: [get, list, watch, delete]
+  resources: [pods]          # delete: a rolling restart deletes pods that are not ready; create: a pod checks a new image
+  verbs: [get, list, watch, create, delete]
 - apiGroups: [""]
   resources: [pods/eviction] # and evicts ready pods, which respects PodDisruptionBudgets
   verbs: [create]

@@ -90,6 +90,11 @@ pub fn console(cluster: &str) -> String {
     format!("{cluster}-console")
 }
 
+/// Name of a pod that checks an image. `hash` is that of its content.
+pub(crate) fn image_check(cluster: &str, hash: &str) -> String {
+    format!("{cluster}-check-{hash:.10}")
+}
+
 /// Name of the service account of all pods.
 pub fn service_account(cluster: &str) -> String {
     format!("{cluster}-rocketmq")

@@ -28,22 +28,26 @@ mod failover;
 mod gate;
 pub mod group;
 mod hibernate;
+mod image_check;
 pub mod lending;
 pub mod migration;
 mod observed;
 pub(crate) mod parallel_restart;
 mod rebuild;
 mod resize;
+mod rollback;
 pub mod scaling;
 mod security;
+mod send_check;
 mod update;
 
 use std::collections::BTreeMap;
 
 pub use dynamic_config::recorded_keys;
 pub use failover::recorded_controllers;
+pub use image_check::{ObservedImageCheck, image_check_failed};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use observed::{
     ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
@@ -53,7 +57,9 @@ pub use observed::{
 pub use rebuild::REBUILD_REFUSED;
 pub(crate) use rebuild::stranded_remedy;
 pub use resize::QUORUM_AT_RISK;
+pub use rollback::{ROLLBACK_REFUSED, ROLLED_BACK};
 pub use security::{SECRET_NOT_USABLE, effective_security};
+pub use send_check::required_send_checks;
 pub use update::settings_version;
 
 use self::gate::{GatedStep, SafetyGate, StepRisk};
@@ -116,6 +122,10 @@ pub struct ReconcilePlan {
     /// All objects, to be applied in this order. All other objects of the cluster are to be
     /// deleted.
     pub objects: DesiredKubeObjects,
+    /// The pods that check new images. All other such pods are to be deleted.
+    pub image_checks: Vec<Pod>,
+    /// The objects record something new about good and bad settings.
+    pub changes_record: bool,
     pub disruption: Option<DisruptivePlanStep>,
     /// All pods with old settings, in the order in which they will restart.
     pub outdated: Vec<OutdatedPod>,
@@ -271,6 +281,7 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
 /// Decides what may be done now.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
+    let mut guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
     let mut refusals: Vec<RejectedSpecChange> = reject_dledger_switch(&cluster, observed)
         .into_iter()
@@ -297,12 +308,20 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         resize::plan_resize(&mut cluster, observed)
     };
     refusals.extend(staged.refusals);
-    let rollout = if may_scale {
+    let images = if may_scale {
+        image_check::decide(&cluster, observed, |image| guard.is_good(image))
+    } else {
+        image_check::ImageCheckPlan::default()
+    };
+    cluster.rollout.image_check.clone_from(&images.waiting);
+    let rollout = if may_scale && images.waiting.is_none() {
         failover::advance(&mut cluster, observed)
     } else {
         failover::FailoverRolloutPlan::default()
     };
     let (mut objects, update) = update::build_effective(&cluster, observed);
+    images.hold_templates(observed, &mut objects);
+    refusals.extend(images.refusal);
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
     }
@@ -323,6 +342,10 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let mut configure = dynamic_config::configure(&cluster, &mut objects, observed);
     let unfenced = dynamic_config::hold_fences(&cluster, observed, &mut configure);
     let roll = plan_rolling_restart(&cluster, &objects, observed);
+    if may_scale {
+        refusals.extend(guard.review(&cluster, observed, &objects, &roll));
+    }
+    let changes_record = guard.store(&cluster, observed, &mut objects);
     let resizes = if staged.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
     } else if rollout.waiting.is_some() {
@@ -362,7 +385,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         } else {
             (migration.waiting.clone())
                 .or(staged.waiting)
+                .or(images.waiting)
                 .or(roll.waiting)
+                .or_else(|| send_check::waiting(&cluster))
                 .or(rollout.waiting)
                 .or_else(|| scaling.waiting.clone())
                 .or(unfenced)
@@ -370,6 +395,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         },
         configure: if acts { configure } else { Vec::new() },
         grow,
+        image_checks: images.pods,
+        changes_record,
         cluster,
         objects,
         refusals,
@@ -629,7 +656,11 @@ fn plan_rolling_restart(
         let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
         let moved =
             || stale_address(observed, pod).map(|_| "its Service has a new address".to_owned());
-        let why = outdated(objects, pod, &revision)
+        // Its container would read the old file again, but only after a growing pause.
+        let failed = (pod.trouble.is_some() && cluster.rollout.failed_pods.contains(&pod.uid))
+            .then(|| "it returns to the last good settings".to_owned());
+        let why = failed
+            .or_else(|| outdated(objects, pod, &revision))
             .or_else(asked)
             .or_else(moved)
             .or_else(|| {

@@ -37,8 +37,8 @@ use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use crate::plan::{
     DesiredPod, DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange,
-    QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan, UnhealthyPod, check_healthy, desired_pods,
-    parallel_restart, settings_version, stranded_remedy, volume_size,
+    QUORUM_AT_RISK, REBUILD_REFUSED, ROLLED_BACK, ReconcilePlan, UnhealthyPod, check_healthy,
+    desired_pods, parallel_restart, settings_version, stranded_remedy, volume_size,
 };
 use crate::ports::host_port;
 pub use crate::upgrade_queue::UPDATE_PENDING;
@@ -535,7 +535,9 @@ fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) 
     }
     let mut before = previous.iter().flat_map(|status| &status.conditions);
     let was_updating = before.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
-    if (plan.takes_update || was_updating) && !plan.is_converged() {
+    // An update that was rolled back must not go on with the next cluster.
+    let is_done = plan.is_converged() && plan.refusals.iter().all(|r| r.reason != ROLLED_BACK);
+    if (plan.takes_update || was_updating) && !is_done {
         return updating(own);
     }
     let message = format!("the pods have the settings of operator {own}");

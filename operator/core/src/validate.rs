@@ -94,6 +94,29 @@ pub struct ValidatedClusterSpec {
     pub asked: SpecHash,
     /// Version of this operator.
     pub operator_version: String,
+    /// New images reach the servers without a check.
+    pub skip_image_check: bool,
+    /// Only [`crate::plan`] sets this.
+    pub rollout: RolloutFindings,
+}
+
+/// What is known of the change that the pods are getting.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RolloutFindings {
+    /// What the check of a new image waits for.
+    pub image_check: Option<String>,
+    /// Groups that have passed a send check in this rolling restart, and fail it now.
+    pub send_failures: BTreeMap<i32, SendCheckFailure>,
+    /// The uids of pods that failed with settings that are rolled back.
+    pub failed_pods: BTreeSet<String>,
+}
+
+/// A message did not get through a broker group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SendCheckFailure {
+    pub why: String,
+    /// The brokers' settings have changed since the group passed, so a restart may repair it.
+    pub has_other_spec: bool,
 }
 
 impl ValidatedClusterSpec {
@@ -457,6 +480,8 @@ pub fn validate(
         hibernated: spec.hibernated,
         asked: SpecHash::from_spec(spec),
         operator_version: defaults.tag.clone(),
+        skip_image_check: spec.updates.skip_image_check,
+        rollout: RolloutFindings::default(),
     })
 }
 

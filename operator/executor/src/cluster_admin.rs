@@ -100,6 +100,9 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// This is one small request.
     async fn is_elected(&self, broker: &str, is_dledger: bool) -> bool;
 
+    /// Sends a message to the master at `ip:port` of this group (`brokerName`), and reads it back.
+    async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError>;
+
     /// Sets keys in the running broker at `ip:port`: either all of them or none.
     async fn configure(
         &self,
@@ -158,7 +161,7 @@ pub fn client_config() -> ClientConfig {
 }
 
 /// Limit of servers of one cluster that are asked at the same time.
-const IN_FLIGHT: usize = 32;
+pub(crate) const IN_FLIGHT: usize = 32;
 
 /// The implementation over RocketMQ's protocol.
 pub struct RemotingClusterAdmin {
@@ -281,6 +284,10 @@ impl ClusterAdmin for RemotingClusterAdmin {
             let status = self.admin.failover_status(broker).await;
             status.is_ok_and(|status| status.is_master)
         }
+    }
+
+    async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError> {
+        crate::send_check::run(&self.admin, master, group).await
     }
 
     async fn configure(

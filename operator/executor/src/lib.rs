@@ -13,6 +13,7 @@ mod inventory;
 pub mod metadata;
 mod migration;
 mod observe;
+mod send_check;
 
 pub use cluster_admin::{
     BrokerToInspect, ClusterAdmin, InspectServersRequest, NameServerToInspect,

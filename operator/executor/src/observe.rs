@@ -1,16 +1,22 @@
 //! Adds the reports of the servers to what is known of a cluster's pods.
 
+use std::collections::BTreeMap;
+
 use futures::future::join_all;
+use futures::stream::{self, StreamExt as _};
 use operator_core::api::ClusterMode;
 use operator_core::build::{BACKUP_PORT, BROKER_PORT, ClusterComponent, NAME_SERVER_PORT};
 use operator_core::names;
 use operator_core::plan::scaling::required_reports;
-use operator_core::plan::{ObservedCluster, desired_pods, migration, recorded_controllers};
+use operator_core::plan::{
+    ObservedCluster, desired_pods, migration, recorded_controllers, required_send_checks,
+};
 use operator_core::ports::host_port;
 use operator_core::validate::ValidatedClusterSpec;
 
 use crate::cluster_admin::{
-    BrokerToInspect, ClusterAdmin, InspectServersRequest, NameServerToInspect, ReplicationQuery,
+    BrokerToInspect, ClusterAdmin, IN_FLIGHT, InspectServersRequest, NameServerToInspect,
+    ReplicationQuery, is_master,
 };
 use crate::migration::SourceToInspect;
 
@@ -73,6 +79,36 @@ pub async fn observe(
     let mut reports = servers.inspect(request).await;
     for pod in &mut observed.pods {
         pod.server = reports.remove(&pod.name);
+    }
+    check_sends(servers, cluster, observed).await;
+}
+
+/// Adds to the reports of masters whether a message gets through, if the plan needs to know.
+async fn check_sends(
+    servers: &dyn ClusterAdmin,
+    cluster: &ValidatedClusterSpec,
+    observed: &mut ObservedCluster,
+) {
+    let masters = required_send_checks(cluster, observed).into_iter();
+    let checks = Vec::from_iter(masters.filter_map(|(group, pod)| {
+        pod.server
+            .as_ref()
+            .filter(|server| is_master(&server.replication))?;
+        let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
+        let (pod, group) = (pod.name.clone(), cluster.broker.name(group));
+        Some(async move {
+            let result = servers.check_send(&address, &group).await;
+            (pod, result.map_err(|error| error.to_string()))
+        })
+    }));
+    let mut results: BTreeMap<_, _> = stream::iter(checks)
+        .buffer_unordered(IN_FLIGHT)
+        .collect()
+        .await;
+    for pod in &mut observed.pods {
+        if let Some(server) = &mut pod.server {
+            server.send_check = results.remove(&pod.name);
+        }
     }
 }
 

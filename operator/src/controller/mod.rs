@@ -11,6 +11,7 @@ pub mod backups;
 pub mod context;
 mod defaults;
 mod election_watch;
+mod image_checks;
 mod pod_events;
 mod secrets;
 mod snapshot;
@@ -404,6 +405,8 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && plan.configure.is_empty()
         && plan.grow.is_empty()
         && plan.update.is_none()
+        && plan.image_checks.is_empty()
+        && !plan.changes_record
 }
 
 /// The result of carrying out a plan.
@@ -452,6 +455,8 @@ async fn execute(
     {
         done.not_restarted = volumes::rebuild(context, cluster, broker).await?;
     }
+    let refused = image_checks::reconcile(context, plan, &seen.observed).await?;
+    done.requests.refusals.extend(refused);
     apply::prune(context, cluster, &plan.objects, seen).await?;
     done.volumes = volumes::expand(context, cluster, plan, &seen.observed).await?;
     volumes::replace_lost(context, cluster, plan, &seen.observed).await?;

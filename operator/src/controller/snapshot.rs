@@ -11,7 +11,7 @@ use flate2::read::ZlibDecoder;
 use flate2::write::ZlibEncoder;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ContainerStatus, PersistentVolumeClaim, Pod, Service, ServiceAccount,
+    ConfigMap, ContainerState, ContainerStatus, PersistentVolumeClaim, Pod, Service, ServiceAccount,
 };
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -35,6 +35,7 @@ use operator_executor::{ClusterAdmin, with_existing_brokers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::image_checks::{self, is_image_check};
 use super::strip_managed_fields;
 use super::volumes::FILE_SYSTEM_RESIZE_PENDING;
 use crate::controller::context::ReconcileContext;
@@ -240,8 +241,12 @@ impl LiveKubeObjects {
             name_server_ip: broker_ips.get(&names::name_server(&cluster.name)).cloned(),
             pods: pods
                 .iter()
-                .filter(|pod| belongs_to(pod, &self.stateful_sets))
+                .filter(|pod| !is_image_check(pod) && belongs_to(pod, &self.stateful_sets))
                 .map(observed_pod)
+                .collect(),
+            image_checks: (pods.iter())
+                .filter(|pod| is_image_check(pod) && is_owned(cluster, &pod.metadata))
+                .map(|pod| (pod.name_any(), image_checks::observe(pod)))
                 .collect(),
             console: self
                 .deployments
@@ -455,7 +460,7 @@ fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a k8s_openapi::api::core:
 /// has to help.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
-fn failure_reason(pod: &Pod) -> Option<String> {
+pub(super) fn failure_reason(pod: &Pod) -> Option<String> {
     if let Some(due) = &pod.metadata.deletion_timestamp {
         return stuck_terminating_reason(pod, due);
     }
@@ -478,6 +483,19 @@ fn failure_reason(pod: &Pod) -> Option<String> {
         // next attempt.
         let said = termination_message(container).or_else(|| waiting.message.clone());
         return Some(with_message(reason, said));
+    }
+    // Between two attempts, the kubelet may show the last failure for long instead of its pause.
+    let has_failed = |state: &Option<ContainerState>| {
+        let end = state.as_ref().and_then(|state| state.terminated.as_ref());
+        end.is_some_and(|end| end.exit_code != 0 && end.reason.as_deref() != Some("Unknown"))
+    };
+    let mut containers = status.container_statuses.iter().flatten();
+    if let Some(container) = containers.find(|c| has_failed(&c.state) && has_failed(&c.last_state))
+    {
+        return Some(with_message(
+            "CrashLoopBackOff".to_owned(),
+            termination_message(container),
+        ));
     }
     let scheduled = condition(pod, "PodScheduled")?;
     let since = scheduled.last_transition_time.as_ref().map_or(0, |time| {
@@ -601,6 +619,9 @@ mod tests {
             failure_reason(&crashed).unwrap(),
             "CrashLoopBackOff: /etc/rocketmq/x.conf:3: fileReservedTime=soon: takes a whole number"
         );
+        let mut status = serde_json::to_value(&crashed.status).unwrap();
+        status["containerStatuses"][0]["state"] = json!({"terminated": {"exitCode": 1}});
+        assert_eq!(failure_reason(&pod(status)), failure_reason(&crashed));
         let unscheduled = |since: &str| {
             pod(json!({"conditions": [{
                 "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/3 nodes", "lastTransitionTime": since,

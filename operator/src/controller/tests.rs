@@ -1,5 +1,6 @@
 //! Complete reconciles against the simulated Kubernetes in `fixtures`.
 
+mod bad_changes;
 mod failover;
 mod fleet;
 mod migration;
@@ -385,28 +386,6 @@ async fn a_broker_that_is_not_registered_again_holds_the_roll() {
     fake.state().unregistered.clear();
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
-}
-
-#[tokio::test]
-async fn a_bad_image_stops_at_one_pod_and_is_repaired() {
-    let (fake, context) = running(multi_master()).await;
-    fake.user_applies(
-        "demo",
-        json!({"mode": "multi-master", "image": {"tag": "bad"}}),
-    );
-    for _ in 0..20 {
-        reconcile_once(&fake, &context, "demo").await.unwrap();
-        fake.tick();
-    }
-    assert_eq!(restarts(&fake), ["demo-namesrv-1"]);
-    assert_eq!(
-        condition(&fake, "demo", "Degraded").2,
-        "demo-namesrv-1: ImagePullBackOff: no such image. Remedy: check spec.image, and imagePullSecrets in spec.broker.pod and spec.nameServer.pod"
-    );
-    fake.user_applies("demo", multi_master());
-    converge(&fake, &context, "demo").await;
-    assert_eq!(condition(&fake, "demo", "Ready").0, "True");
-    assert_eq!(restarts(&fake), ["demo-namesrv-1", "demo-namesrv-1"]);
 }
 
 #[tokio::test]
@@ -1299,7 +1278,8 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     let fake = five_clusters().await;
     let bad = version(&fake, "bad");
     reconcile_all(&fake, &bad, 20).await;
-    assert_eq!(restarts(&fake), ["a-namesrv-0"]);
+    assert_eq!(restarts(&fake), [""; 0]);
+    assert_eq!(condition(&fake, "a", "Degraded").1, "ImageCheckFailed");
     assert_eq!(condition(&fake, "a", "UpdatePending").1, "Updating");
     let (truth, reason, message) = condition(&fake, "b", "UpdatePending");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "WaitsForTurn"));
@@ -1308,6 +1288,11 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
         "the pods keep the settings of operator 1 until their update to bad: shop/a is being updated"
     );
     assert_eq!(condition(&fake, "b", "Ready").0, "True");
+    // The next version passes the check of its images, and is rolled back.
+    reconcile_all(&fake, &version(&fake, "crashes"), 14).await;
+    assert_eq!(condition(&fake, "a", "Degraded").1, "RolledBack");
+    assert_eq!(condition(&fake, "a", "Ready").0, "True");
+    assert_eq!(condition(&fake, "b", "UpdatePending").1, "WaitsForTurn");
     // The user goes back to the version before.
     reconcile_all(&fake, &version(&fake, "1"), 20).await;
     assert_eq!(restarts(&fake), ["a-namesrv-0", "a-namesrv-0"]);

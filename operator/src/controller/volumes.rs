@@ -367,7 +367,7 @@ pub(super) async fn rebuild(
 }
 
 /// Deletes exactly this object, if it is still there.
-async fn remove<K>(api: &Api<K>, name: &str, uid: Option<String>) -> Result<(), Error>
+pub(super) async fn remove<K>(api: &Api<K>, name: &str, uid: Option<String>) -> Result<(), Error>
 where
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {

@@ -19,6 +19,10 @@ pub struct ClusterUpdatesSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub maintenance_windows: Vec<MaintenanceWindow>,
+    /// With true, servers get a new image without the pod that first pulls and runs it, for example
+    /// because a quota leaves no room for that pod. This also applies to changes of spec.image.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_image_check: bool,
 }
 
 /// Who decides when a cluster is updated.

@@ -15,6 +15,7 @@ pub(crate) mod config;
 pub(crate) mod console;
 pub(crate) mod disruption_budget;
 pub(crate) mod failover;
+mod image_check;
 pub(crate) mod migration;
 mod network_policy;
 mod pod;
@@ -33,6 +34,8 @@ pub(crate) use config::{allows_writes, with_dynamic_part};
 pub use failover::{
     CONTROLLER_ADDRESSES, CONTROLLER_PEERS, ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE,
 };
+pub use image_check::IMAGE_CHECK;
+pub(crate) use image_check::image_check_pod;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};

@@ -13,7 +13,7 @@ use std::cell::OnceCell;
 pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
 use super::scaling::{MasterMetadataInventories, masters};
-use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod};
+use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, check_healthy, send_check};
 use crate::status::list;
 use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
 
@@ -67,6 +67,8 @@ pub(super) enum StepRisk {
     WeakerSecurity,
     /// The order of the messages of a key.
     KeyOrder,
+    /// A working server, for settings that may not work.
+    UnprovenSettings,
 }
 
 /// Why a step may not be taken now.
@@ -121,10 +123,18 @@ impl<'a> SafetyGate<'a> {
         match step {
             GatedStep::RestartBroker(wanted, pod) => {
                 self.keeps_quorum(wanted, pod)?;
-                self.restart_keeps_queues(wanted, pod)
+                self.restart_keeps_queues(wanted, pod)?;
+                if check_healthy(self.observed, wanted, None).is_ok() {
+                    self.has_proven_image()?;
+                    self.spreads_no_failure(wanted.group)?;
+                }
+                Ok(())
             }
             GatedStep::RestartInParallel { group, others } => self.keeps_shared(group, others),
-            GatedStep::RestartNameServer(outdated) => self.keeps_controller(outdated),
+            GatedStep::RestartNameServer(outdated) => {
+                self.has_proven_image()?;
+                self.keeps_controller(outdated)
+            }
             GatedStep::ChangeMode(wanted) => self.keeps_last_master(wanted),
             GatedStep::Fence(pod) => self.fence_keeps_queues(pod),
             GatedStep::CloseGroup { group, staying } => self.close_keeps_queues(group, staying),
@@ -164,6 +174,23 @@ impl<'a> SafetyGate<'a> {
 
     fn name(&self, group: i32) -> String {
         self.cluster.broker.name(group)
+    }
+
+    /// A restart for the rest of a change would have to be repeated for its image.
+    fn has_proven_image(&self) -> Result<(), StepBlocker> {
+        let waiting = self.cluster.rollout.image_check.as_ref();
+        waiting.map_or(Ok(()), |why| StepRisk::UnprovenSettings.waits(why))
+    }
+
+    /// While a group fails its send check, only that group restarts, and only with other settings.
+    fn spreads_no_failure(&self, group: i32) -> Result<(), StepBlocker> {
+        let own = self.cluster.rollout.send_failures.get(&group);
+        match send_check::waiting(self.cluster) {
+            Some(why) if own.is_none_or(|own| !own.has_other_spec) => {
+                StepRisk::UnprovenSettings.waits(why)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// No step is weaker than both the running servers and the spec.

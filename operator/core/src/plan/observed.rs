@@ -12,6 +12,7 @@ use protocol::controller::{GroupStatus, MemberStatus};
 
 use super::group::MAX_LAG_BYTES;
 use super::hibernate;
+use super::image_check::ObservedImageCheck;
 use super::scaling::BrokerMetadataInventory;
 use crate::backups::BackupAgentReport;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
@@ -28,6 +29,8 @@ pub struct ObservedCluster {
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
     pub pods: Vec<ObservedPod>,
+    /// The pods that check images, by name.
+    pub image_checks: BTreeMap<String, ObservedImageCheck>,
     /// The console, if its Deployment exists.
     pub console: Option<ObservedConsole>,
     /// While the cluster moves in: the old master of each group, or why it is not known.
@@ -221,6 +224,9 @@ pub struct ObservedServerStatus {
     pub inventory: Option<Arc<BrokerMetadataInventory>>,
     /// On a master, if it was asked.
     pub unread: Option<UnreadMessages>,
+    /// On a master, if it was checked ([`super::required_send_checks`]): whether a message got
+    /// through.
+    pub send_check: Option<Result<(), String>>,
     /// The order topics of a name server, if it was asked.
     pub order_topics: BTreeMap<String, String>,
     /// The groups of the controller, on a name server that reaches its leader.

@@ -286,7 +286,10 @@ fn volumes_keep_the_size_they_have() {
     assert_eq!(plan(&same, &healthy(&small)).refusals, []);
     let grows = plan(&large, &healthy(&small));
     assert_eq!(grows.refusals, []);
-    assert_eq!(grows.objects.stateful_sets, build(&small).stateful_sets);
+    assert_eq!(
+        grows.objects.stateful_sets[1],
+        build(&small).stateful_sets[1]
+    );
     let sizes: Vec<_> = grows
         .grow
         .iter()

@@ -9,14 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use k8s_openapi::api::apps::v1::StatefulSetStatus;
 use operator_core::api::ClusterMode;
 use operator_core::build::build;
 use operator_core::plan::scaling::ScaleInBlockingBacklog;
 use operator_core::plan::{
-    DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ReconcilePlan,
-    desired_pods, effective_security, plan, recorded_controllers, recorded_keys,
+    DisruptivePlanStep, ObservedCluster, ObservedPod, PlannedMembershipChange, ROLLBACK_REFUSED,
+    ROLLED_BACK, ReconcilePlan, desired_pods, effective_security, plan, recorded_controllers,
+    recorded_keys,
 };
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{SecuritySettings, ValidatedClusterSpec};
@@ -60,10 +61,11 @@ impl LocalClusterSupervisor {
     /// Reconciles until the cluster is as the manifest says.
     pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
         let is_first = self.applied.replace(manifest.value.clone()).is_none();
-        // Both have no effect on this computer.
+        // These have no effect on this computer.
         let cluster = ValidatedClusterSpec {
             paused: false,
             hibernated: false,
+            skip_image_check: true,
             ..manifest.cluster.clone()
         };
         if is_first {
@@ -72,7 +74,7 @@ impl LocalClusterSupervisor {
         self.remove_surplus_pods().await;
         let mut step = self.begin_step(manifest, &self.observe_pods())?;
         let mut last_answered = Instant::now();
-        loop {
+        let refusals = loop {
             let mut pod_changes = self.status_store.subscribe();
             let mut observed = self.observe_pods();
             if effective_security(&cluster, &observed) != step.settings {
@@ -116,11 +118,14 @@ impl LocalClusterSupervisor {
                 && plan.cluster.broker.staged.is_empty()
                 && plan.cluster.failover.is_settled()
             {
-                break;
+                break plan.refusals;
             }
             let _ = tokio::time::timeout(REQUEUE_INTERVAL, pod_changes.changed()).await;
-        }
+        };
         self.apply_metadata(manifest, &step).await?;
+        if let Some(refusal) = refusals.iter().find(|r| r.reason == ROLLED_BACK) {
+            bail!("{}", refusal.message);
+        }
         self.status_store
             .change(|s| s.phase = LocalClusterPhase::Running);
         Ok(())
@@ -218,6 +223,7 @@ impl LocalClusterSupervisor {
         }
         let states = self.status_store.state().pods;
         ObservedCluster {
+            now: jiff::Timestamp::now(),
             stateful_sets,
             pods: states.iter().filter_map(|p| self.observe_pod(p)).collect(),
             broker_ips: self
@@ -245,6 +251,7 @@ impl LocalClusterSupervisor {
         let pod = &handle.pod;
         Some(ObservedPod {
             name: pod.name.clone(),
+            uid: format!("{}/{}", pod.name, handle.revision),
             ip: state.live.then(|| pod.address.ip().to_string()),
             port: Some(pod.address.port().into()),
             revision: self
@@ -350,6 +357,7 @@ impl LocalClusterSupervisor {
     fn report_progress(&self, plan: &ReconcilePlan, report: PlanExecutionReport) {
         let scale_in = plan.scaling.scale_in.as_ref();
         let refusal = plan.refusals.iter().chain(&report.refusals).next();
+        let stopped = plan.refusals.iter().find(|r| r.reason == ROLLBACK_REFUSED);
         self.status_store.change(|s| {
             s.waiting = refusal
                 .map(|refusal| refusal.message.clone())
@@ -365,6 +373,7 @@ impl LocalClusterSupervisor {
                     let remedy = remedy.or(is_stuck.then_some(SCALE_IN_REMEDY))?;
                     Some(format!("{}: {remedy}", removal(group)))
                 })
+                .or_else(|| stopped.map(|refusal| refusal.message.clone()))
                 .unwrap_or_default();
         });
     }

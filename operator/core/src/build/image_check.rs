@@ -1,0 +1,81 @@
+//! The pod that proves that an image can be pulled and run where the servers run.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{Affinity, Container, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::pod::{container_security, requests};
+use super::{BACKUP, LABEL_COMPONENT, LABEL_GROUP, RESTORE, config_hash, meta, names};
+use crate::validate::ValidatedClusterSpec;
+
+/// The value of [`LABEL_COMPONENT`] of these pods, and the beginning of their containers' names. No
+/// Service and no budget selects them.
+pub const IMAGE_CHECK: &str = "image-check";
+
+/// A pod with the placement and the permissions of a StatefulSet's pods. It lets the server and the
+/// program for backups print their versions. Its name changes with everything in it.
+pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Pod {
+    let template = set.spec.clone().unwrap_or_default().template;
+    let (given, like) = (
+        template.metadata.unwrap_or_default(),
+        template.spec.unwrap_or_default(),
+    );
+    let mut others = like
+        .containers
+        .iter()
+        .chain(like.init_containers.iter().flatten());
+    let has_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
+    let tools = others.find(|c| has_tools && [BACKUP, RESTORE].contains(&c.name.as_str()));
+    let mut resources = requests("10m", "32Mi");
+    // A ResourceQuota may want limits.
+    resources.limits = requests("500m", "128Mi").requests;
+    let containers = like
+        .containers
+        .first()
+        .into_iter()
+        .chain(tools)
+        .map(|own| Container {
+            name: format!("{IMAGE_CHECK}-{}", own.name),
+            image: own.image.clone(),
+            image_pull_policy: own.image_pull_policy.clone(),
+            args: Some(vec!["--version".to_owned()]),
+            resources: Some(resources.clone()),
+            security_context: Some(container_security()),
+            termination_message_policy: own.termination_message_policy.clone(),
+            ..Container::default()
+        });
+    let spec = PodSpec {
+        containers: containers.collect(),
+        restart_policy: Some("Never".to_owned()),
+        termination_grace_period_seconds: Some(1),
+        affinity: (like.affinity.and_then(|all| all.node_affinity)).map(|nodes| Affinity {
+            node_affinity: Some(nodes),
+            ..Affinity::default()
+        }),
+        node_selector: like.node_selector,
+        tolerations: like.tolerations,
+        image_pull_secrets: like.image_pull_secrets,
+        service_account_name: like.service_account_name,
+        automount_service_account_token: Some(false),
+        enable_service_links: Some(false),
+        security_context: like.security_context,
+        ..PodSpec::default()
+    };
+    let mut labels = given.labels.unwrap_or_default();
+    labels.remove(LABEL_GROUP);
+    for name in [LABEL_COMPONENT, "app.kubernetes.io/component"] {
+        labels.insert(name.to_owned(), IMAGE_CHECK.to_owned());
+    }
+    // Types of k8s-openapi always serialize.
+    let content = serde_json::to_vec(&(&spec, &labels, &given.annotations)).unwrap_or_default();
+    let name = names::image_check(&cluster.name, &config_hash(&content));
+    Pod {
+        metadata: ObjectMeta {
+            labels: Some(labels),
+            annotations: given.annotations,
+            ..meta(cluster, name, None, None)
+        },
+        spec: Some(spec),
+        status: None,
+    }
+}

@@ -1,0 +1,524 @@
+//! Returns pods that cannot run with new settings to the last good ones (`docs/bad-changes.md`).
+//!
+//! A rollback is a plan for another spec: image, keys, resources and pod settings are those with
+//! which all pods of the component were last healthy, and everything else is as the user asks. So
+//! it passes the same gate as any change. The [`RolloutRecord`] says that a rollback is in effect
+//! before the first object changes, and it ends with the next generation of the spec.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::ResourceRequirements;
+use kube::ResourceExt as _;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    DesiredPod, ObservedCluster, ObservedPod, RejectedSpecChange, RollingRestartPlan, desired_pods,
+    send_check, target_revision,
+};
+use crate::api::PodOverrides;
+use crate::build::{
+    ANNOTATION_FILES, ANNOTATION_TEMPLATE, ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT,
+    config_hash,
+};
+use crate::validate::ValidatedClusterSpec;
+use crate::{keys, names};
+
+/// Reason of a condition: pods have the last good settings instead of those of the spec.
+pub const ROLLED_BACK: &str = "RolledBack";
+/// Reason of a condition: a pod fails after a change that must not be undone.
+pub const ROLLBACK_REFUSED: &str = "RollbackRefused";
+
+/// On the StatefulSet of the name servers: the [`RolloutRecord`] as JSON.
+const ANNOTATION_ROLLOUT: &str = "rocketcluster.io/rollout";
+/// Larger settings are not recorded. All annotations of an object together may have 256 KiB.
+const MAX_SETTINGS_BYTES: usize = 48 * 1024;
+/// A pod may wait this long for a node or a volume; an autoscaler needs minutes to add a node.
+const START_DEADLINE_SECONDS: i64 = 300;
+/// A healthy group may fail its send check for this long.
+const SEND_DEADLINE_SECONDS: i64 = 60;
+/// Reasons of Kubernetes that say nothing about whether a container can run.
+const NOT_CRASHES: [&str; 3] = ["Unschedulable", "SchedulingGated", "Evicted"];
+/// Parts of the names of keys about users, permissions and TLS, in lower case.
+const SECURITY_KEYS: [&str; 3] = ["auth", "acl", "tls"];
+/// The same for keys that decide how files are laid out.
+const STORE_FORMAT_KEYS: [&str; 2] = ["mappedfilesize", "timerprecision"];
+
+const COMPONENTS: [ClusterComponent; 2] = [ClusterComponent::NameServer, ClusterComponent::Broker];
+
+/// What the next reconcile has to know about a change of the pods.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RolloutRecord {
+    /// In the order of [`COMPONENTS`].
+    components: [ComponentRecord; 2],
+    /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
+    /// spec at that time.
+    pub(super) passed: BTreeMap<i32, String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ComponentRecord {
+    last_good: Option<PodSettings>,
+    /// A server has run with another image since, and may have written what the old one cannot read.
+    has_run_other_image: bool,
+    /// A pod that may still recover, and since when it fails, in seconds since 1970.
+    suspect: Option<(String, i64)>,
+    rollback: Option<Rollback>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Rollback {
+    /// See [`RolloutGuard::scope`].
+    scope: String,
+    /// The pod that failed.
+    uid: Option<String>,
+    why: String,
+}
+
+/// The settings of a component that a rollback restores.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PodSettings {
+    image: String,
+    /// Without keys that running brokers take.
+    config: BTreeMap<String, String>,
+    shutdown_drain_ms: Option<u32>,
+    resources: Option<ResourceRequirements>,
+    pod: PodOverrides,
+    /// Fingerprints of what is never rolled back, by its name in messages.
+    irreversible: BTreeMap<String, String>,
+}
+
+impl PodSettings {
+    fn of(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Self {
+        let is_broker = component == ClusterComponent::Broker;
+        let (broker, server) = (&cluster.broker, &cluster.name_server);
+        let (image, config, resources, pod) = if is_broker {
+            (
+                &broker.image,
+                &broker.config,
+                &broker.resources,
+                &broker.pod,
+            )
+        } else {
+            (
+                &server.image,
+                &server.config,
+                &server.resources,
+                &server.pod,
+            )
+        };
+        let mut config = config.clone();
+        config.retain(|key, _| !(is_broker && keys::is_dynamic(key)));
+        let keys_like = |parts: &[&str]| {
+            let is_like = |key: &str| parts.iter().any(|part| key.to_lowercase().contains(part));
+            Vec::from_iter(config.iter().filter(|(key, _)| is_like(key)))
+        };
+        let security = (
+            &cluster.security,
+            keys_like(&SECURITY_KEYS),
+            &pod.service_account_name,
+        );
+        let membership = (
+            is_broker.then_some(cluster.mode),
+            cluster.failover.is_wanted(),
+            broker.migration.as_ref().map(|migration| &migration.spec),
+        );
+        let irreversible = [
+            ("security", format!("{security:?}")),
+            ("membership", format!("{membership:?}")),
+            (
+                "store format",
+                format!("{:?}", keys_like(&STORE_FORMAT_KEYS)),
+            ),
+        ];
+        Self {
+            image: image.clone(),
+            shutdown_drain_ms: is_broker.then_some(broker.shutdown_drain_ms),
+            resources: resources.clone(),
+            pod: pod.clone(),
+            irreversible: (irreversible.into_iter())
+                .map(|(name, text)| (name.to_owned(), config_hash(text.as_bytes())))
+                .collect(),
+            config,
+        }
+    }
+
+    fn restore(self, cluster: &mut ValidatedClusterSpec, component: ClusterComponent) {
+        // Without a fingerprint of its own, it would wait like a new version of the operator.
+        let mark = |asked: &mut String| *asked = config_hash(format!("{asked} back").as_bytes());
+        if component == ClusterComponent::NameServer {
+            mark(&mut cluster.asked.name_server);
+            let server = &mut cluster.name_server;
+            (server.image, server.config) = (self.image, self.config);
+            (server.resources, server.pod) = (self.resources, self.pod);
+            return;
+        }
+        mark(&mut cluster.asked.broker);
+        let broker = &mut cluster.broker;
+        let backup = broker.backup.iter_mut().map(|(image, _)| image);
+        for image in backup.chain(broker.restore.iter_mut().map(|(image, _)| image)) {
+            if let Some((repository, tag)) = self.image.rsplit_once("/mqbroker:") {
+                *image = format!("{repository}/rocketctl:{tag}");
+            }
+        }
+        broker.config.retain(|key, _| keys::is_dynamic(key));
+        broker.config.extend(self.config);
+        broker.shutdown_drain_ms = self.shutdown_drain_ms.unwrap_or(broker.shutdown_drain_ms);
+        (broker.image, broker.resources, broker.pod) = (self.image, self.resources, self.pod);
+    }
+
+    /// What the step from `self` to `new` has changed that must not be undone.
+    fn irreversible_change<'a>(&self, new: &'a Self, has_run_other_image: bool) -> Option<&'a str> {
+        let mut parts = new.irreversible.iter();
+        if let Some((name, _)) =
+            parts.find(|(name, hash)| self.irreversible.get(*name) != Some(hash))
+        {
+            return Some(name);
+        }
+        // Whatever the pods no longer get may be a credential that was revoked.
+        let mut volumes = self
+            .pod
+            .volumes
+            .iter()
+            .filter(|volume| volume.empty_dir.is_none());
+        let mut variables = self.pod.env.iter().filter(|env| env.value_from.is_some());
+        if volumes.any(|volume| !new.pod.volumes.contains(volume))
+            || variables.any(|env| !new.pod.env.contains(env))
+        {
+            return Some("security");
+        }
+        (has_run_other_image && self.image != new.image).then_some("store format")
+    }
+}
+
+impl RolloutRecord {
+    /// A record that cannot be read is the same as none: nothing is rolled back.
+    pub(super) fn read(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
+        let set = observed.stateful_set(&names::name_server(&cluster.name));
+        let text = set.and_then(|set| set.annotations().get(ANNOTATION_ROLLOUT));
+        text.and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default()
+    }
+}
+
+/// A pod that does not work.
+struct PodFailure<'a> {
+    name: String,
+    pod: Option<&'a ObservedPod>,
+    why: String,
+    /// How long it may take to recover, in seconds.
+    deadline: i64,
+}
+
+/// Follows a change of the pods through one plan.
+pub(super) struct RolloutGuard {
+    record: RolloutRecord,
+    /// What a rollback is valid for: this object, generation and version of the operator. Local
+    /// clusters have no generation, so the spec's fingerprints count, too.
+    scope: String,
+    /// The settings of the spec, in the order of [`COMPONENTS`].
+    wanted: [PodSettings; 2],
+    /// The fingerprint with which a send check is recorded.
+    brokers_spec: String,
+}
+
+impl RolloutGuard {
+    /// Gives `cluster` the last good settings where a rollback is in effect.
+    pub(super) fn recall(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
+        let mut record = RolloutRecord::read(cluster, observed);
+        let wanted = COMPONENTS.map(|component| PodSettings::of(cluster, component));
+        let scope = (
+            &cluster.uid,
+            cluster.generation,
+            &cluster.operator_version,
+            &cluster.asked,
+        );
+        let scope = config_hash(format!("{scope:?}").as_bytes());
+        for (own, component) in record.components.iter_mut().zip(COMPONENTS) {
+            let has_ended = own.rollback.take_if(|old| old.scope != scope).is_some();
+            let mut pods = observed.pods.iter().filter(|pod| is_of(component, pod));
+            if has_ended && pods.any(crashes) {
+                // The new settings may be the repair, and this pod has not tried them yet.
+                own.last_good = None;
+            }
+            if let (Some(rollback), Some(good)) = (&own.rollback, &own.last_good) {
+                good.clone().restore(cluster, component);
+                cluster.rollout.failed_pods.extend(rollback.uid.clone());
+            }
+        }
+        cluster.rollout.send_failures = send_check::failures(cluster, observed, &record);
+        Self {
+            record,
+            scope,
+            wanted,
+            brokers_spec: cluster.asked.broker.clone(),
+        }
+    }
+
+    /// Whether all pods of a component were healthy with this image.
+    pub(super) fn is_good(&self, image: &str) -> bool {
+        let mut good = self.record.components.iter().flat_map(|own| &own.last_good);
+        good.any(|settings| settings.image == image)
+    }
+
+    /// Records what is good and what has failed, and says what the user has to know.
+    pub(super) fn review(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        observed: &ObservedCluster,
+        objects: &DesiredKubeObjects,
+        roll: &RollingRestartPlan,
+    ) -> Vec<RejectedSpecChange> {
+        let mut refusals = Vec::new();
+        let passed = send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
+        self.record.passed.extend(passed);
+        let mut earlier: Option<Rollback> = None;
+        let components = self.record.components.iter_mut().zip(COMPONENTS);
+        for ((own, component), wanted) in components.zip(&self.wanted) {
+            let state = ComponentState {
+                cluster,
+                observed,
+                roll,
+                component,
+            };
+            if let Some(image) = state.applied_image(objects) {
+                if component == ClusterComponent::Broker && state.is_settled() {
+                    self.record.passed.clear();
+                }
+                // While an update waits, the pods keep an older default image.
+                let current = PodSettings {
+                    image,
+                    ..wanted.clone()
+                };
+                // Brokers do not try their part of a change that has failed in the name servers.
+                let is_revertible = |good: &PodSettings| {
+                    *good != current
+                        && good
+                            .irreversible_change(&current, own.has_run_other_image)
+                            .is_none()
+                };
+                if own.rollback.is_none() && own.last_good.as_ref().is_some_and(is_revertible) {
+                    own.rollback.clone_from(&earlier);
+                }
+                if own.rollback.is_none() {
+                    refusals.extend(own.review(&state, current, &self.scope));
+                }
+            } else {
+                own.suspect = None;
+            }
+            earlier.clone_from(&own.rollback);
+            refusals.extend(own.rollback.iter().map(|rollback| RejectedSpecChange {
+                reason: ROLLED_BACK,
+                message: format!(
+                    "the {} return to their last good settings, because {}. Remedy: correct the spec; each change of it is tried once",
+                    state.noun(), rollback.why
+                ),
+            }));
+        }
+        refusals
+    }
+
+    /// Adds the record to the objects. Returns whether it has changed.
+    pub(super) fn store(
+        self,
+        cluster: &ValidatedClusterSpec,
+        observed: &ObservedCluster,
+        objects: &mut DesiredKubeObjects,
+    ) -> bool {
+        if self.record != RolloutRecord::default()
+            && let Some(name_servers) = objects.stateful_sets.first_mut()
+            && let Ok(text) = serde_json::to_string(&self.record)
+        {
+            name_servers
+                .annotations_mut()
+                .insert(ANNOTATION_ROLLOUT.to_owned(), text);
+        }
+        self.record != RolloutRecord::read(cluster, observed)
+    }
+}
+
+impl ComponentRecord {
+    /// Returns the refusal if a pod fails and nothing may be rolled back.
+    fn review(
+        &mut self,
+        state: &ComponentState<'_>,
+        current: PodSettings,
+        scope: &str,
+    ) -> Option<RejectedSpecChange> {
+        let suspect = self.suspect.take();
+        if state.is_settled() {
+            let text = serde_json::to_string(&current).ok();
+            let fits = text.is_some_and(|text| text.len() <= MAX_SETTINGS_BYTES);
+            *self = Self {
+                last_good: fits.then_some(current),
+                ..Self::default()
+            };
+            return None;
+        }
+        let good = self.last_good.as_ref()?;
+        let pods = state.pods();
+        let mut changed = pods.iter().filter_map(|wanted| state.current_pod(wanted));
+        self.has_run_other_image |=
+            good.image != current.image && changed.any(|pod| pod.server.is_some());
+        let needs_other_room = good.resources != current.resources || good.pod != current.pod;
+        let failure = state.failure(&pods, needs_other_room)?;
+        if *good == current {
+            // These settings are not good either, so the next ones get all the time they need.
+            if failure.pod.is_some_and(crashes) {
+                self.last_good = None;
+            }
+            return None;
+        }
+        let now = state.observed.now.as_second();
+        let since = suspect
+            .filter(|(name, _)| *name == failure.name)
+            .map_or(now, |(_, since)| since);
+        if failure.deadline > 0 {
+            self.suspect = Some((failure.name, since));
+        }
+        if now - since < failure.deadline {
+            return None;
+        }
+        if let Some(what) = good.irreversible_change(&current, self.has_run_other_image) {
+            return Some(RejectedSpecChange {
+                reason: ROLLBACK_REFUSED,
+                message: format!(
+                    "{}. The change stops here, and it is not rolled back because it may concern {what}. Remedy: remove the cause, or correct the spec",
+                    failure.why
+                ),
+            });
+        }
+        self.suspect = None;
+        self.rollback = Some(Rollback {
+            scope: scope.to_owned(),
+            uid: failure.pod.map(|pod| pod.uid.clone()),
+            why: failure.why,
+        });
+        None
+    }
+}
+
+fn is_of(component: ClusterComponent, pod: &ObservedPod) -> bool {
+    names::group_of(&pod.name).is_some() == (component == ClusterComponent::Broker)
+}
+
+/// Whether a pod has a node, and its server ends or cannot be started there.
+fn crashes(pod: &ObservedPod) -> bool {
+    let is_crash = |trouble: &String| !NOT_CRASHES.iter().any(|reason| trouble.starts_with(reason));
+    !pod.terminating
+        && !pod.ignored
+        && pod.server.is_none()
+        && pod.trouble.as_ref().is_some_and(is_crash)
+}
+
+/// The name servers or the brokers, as a plan sees them.
+struct ComponentState<'a> {
+    cluster: &'a ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+    roll: &'a RollingRestartPlan,
+    component: ClusterComponent,
+}
+
+impl<'a> ComponentState<'a> {
+    fn noun(&self) -> &'static str {
+        match self.component {
+            ClusterComponent::Broker => "brokers",
+            _ => "name servers",
+        }
+    }
+
+    fn pods(&self) -> Vec<DesiredPod> {
+        let mut pods = desired_pods(self.cluster);
+        pods.retain(|wanted| wanted.component == self.component);
+        pods
+    }
+
+    /// The image, if Kubernetes has the templates and files of this plan already. Before that, the
+    /// pods say nothing about them.
+    fn applied_image(&self, objects: &DesiredKubeObjects) -> Option<String> {
+        let mut sets = objects.stateful_sets.iter().filter(|set| {
+            set.labels().get(LABEL_COMPONENT).map(String::as_str) == Some(self.component.as_str())
+        });
+        let is_applied = |set: &StatefulSet| {
+            self.observed
+                .stateful_set(&set.name_any())
+                .is_some_and(|live| {
+                    ([ANNOTATION_TEMPLATE, ANNOTATION_FILES].into_iter())
+                        .all(|name| live.annotations().get(name) == set.annotations().get(name))
+                })
+        };
+        if self.cluster.rollout.image_check.is_some() || !sets.clone().all(is_applied) {
+            return None;
+        }
+        let pod = sets.next()?.spec.as_ref()?.template.spec.as_ref()?;
+        pod.containers.first()?.image.clone()
+    }
+
+    fn is_outdated(&self, pod: &str) -> bool {
+        self.roll
+            .outdated
+            .iter()
+            .any(|outdated| outdated.pod == pod)
+    }
+
+    /// The whole cluster works, and all pods of the component have the current settings.
+    fn is_settled(&self) -> bool {
+        self.roll.waiting.is_none()
+            && self.cluster.rollout.send_failures.is_empty()
+            && (self.roll.outdated.is_empty()
+                || !self
+                    .pods()
+                    .iter()
+                    .any(|wanted| self.is_outdated(&wanted.pod)))
+    }
+
+    /// The pod, unless it is known to have older settings.
+    fn current_pod(&self, wanted: &DesiredPod) -> Option<&'a ObservedPod> {
+        let revision = target_revision(self.observed.stateful_set(&wanted.stateful_set))?;
+        let pod = self.observed.pod(&wanted.pod)?;
+        (pod.revision == Some(revision) && !self.is_outdated(&pod.name)).then_some(pod)
+    }
+
+    /// The clearest sign that the current settings do not work. A pod that does not even start
+    /// counts only if it `needs_other_room` than before.
+    fn failure(&self, pods: &[DesiredPod], needs_other_room: bool) -> Option<PodFailure<'a>> {
+        let of_pod = |wanted: &DesiredPod| {
+            let (name, pod) = (&wanted.pod, self.current_pod(wanted));
+            let trouble = pod.and_then(|pod| pod.trouble.as_ref());
+            let said = trouble
+                .or(self.observed.events.get(name))
+                .map(|said| format!(": {said}"));
+            let said = said.unwrap_or_default();
+            let is_pending = self.observed.pod(name).is_none()
+                || pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
+            let sends = self.cluster.rollout.send_failures.get(&wanted.group);
+            let sends =
+                sends.filter(|_| self.component == ClusterComponent::Broker && pod.is_some());
+            let (why, deadline) = if pod.is_some_and(crashes) {
+                (format!("{name} cannot run with the new settings{said}"), 0)
+            } else if is_pending && needs_other_room {
+                (
+                    format!("{name} does not start with the new settings{said}"),
+                    START_DEADLINE_SECONDS,
+                )
+            } else {
+                (sends?.why.clone(), SEND_DEADLINE_SECONDS)
+            };
+            Some(PodFailure {
+                name: name.clone(),
+                pod,
+                why,
+                deadline,
+            })
+        };
+        pods.iter()
+            .filter_map(of_pod)
+            .min_by_key(|failure| failure.deadline)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,148 @@
+use k8s_openapi::jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::fixtures::{cluster, healthy};
+use crate::plan::{ReconcilePlan, plan};
+
+/// Makes a plan, and lets the next one see its record.
+fn reconcile(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> ReconcilePlan {
+    let plan = plan(cluster, observed);
+    let annotations = plan.objects.stateful_sets[0].annotations().clone();
+    *observed.stateful_sets[0].annotations_mut() = annotations;
+    plan
+}
+
+/// A cluster that was healthy with one spec, and whose pods all have another one now.
+fn changed(before: Value, after: Value) -> (ValidatedClusterSpec, ObservedCluster) {
+    let (before, after) = (cluster(before), cluster(after));
+    let good = plan(&before, &healthy(&before)).objects;
+    let record = good.stateful_sets[0].annotations()[ANNOTATION_ROLLOUT].clone();
+    let mut observed = healthy(&after);
+    (observed.stateful_sets[0].annotations_mut()).insert(ANNOTATION_ROLLOUT.to_owned(), record);
+    (after, observed)
+}
+
+fn fail_last_broker(observed: &mut ObservedCluster, trouble: &str) {
+    let pod = observed.pods.last_mut().unwrap();
+    (pod.ready, pod.server, pod.trouble) = (false, None, Some(trouble.to_owned()));
+}
+
+fn reasons(plan: &ReconcilePlan) -> Vec<&'static str> {
+    plan.refusals.iter().map(|refusal| refusal.reason).collect()
+}
+
+fn with_broker(broker: Value) -> Value {
+    json!({"mode": "multi-master", "broker": broker})
+}
+
+#[test]
+fn security_membership_and_store_format_are_never_rolled_back() {
+    let plain = || with_broker(json!({}));
+    let secret = |name: &str| {
+        with_broker(json!({"pod": {"volumes": [{"name": "acl", "secret": {"secretName": name}}]}}))
+    };
+    for (before, after, what) in [
+        (
+            plain(),
+            json!({"mode": "multi-master", "security": {"authentication": {}}}),
+            "security",
+        ),
+        (
+            plain(),
+            with_broker(json!({"config": {"aclEnable": true}})),
+            "security",
+        ),
+        (secret("leaked"), secret("new"), "security"),
+        (json!({"mode": "single-master"}), plain(), "membership"),
+        (
+            plain(),
+            with_broker(json!({"config": {"mappedFileSizeCommitLog": 65536}})),
+            "store format",
+        ),
+        // The other broker has run with this image.
+        (
+            plain(),
+            json!({"mode": "multi-master", "image": {"tag": "2"}}),
+            "store format",
+        ),
+    ] {
+        let (cluster, mut observed) = changed(before, after.clone());
+        fail_last_broker(&mut observed, "CrashLoopBackOff: no");
+        reconcile(&cluster, &mut observed);
+        let plan = reconcile(&cluster, &mut observed);
+        assert_eq!(reasons(&plan), [ROLLBACK_REFUSED], "{after}");
+        assert!(
+            plan.refusals[0].message.contains(what),
+            "{after}: {:?}",
+            plan.refusals
+        );
+        assert_eq!(plan.cluster.broker, cluster.broker);
+    }
+}
+
+#[test]
+fn a_rollback_keeps_sizes_and_the_keys_that_running_brokers_take() {
+    let after =
+        json!({"groups": 3, "config": {"flushDiskType": "SYNC_FLUSH", "fileReservedTime": 48}});
+    let (cluster, mut observed) = changed(with_broker(json!({})), with_broker(after));
+    fail_last_broker(&mut observed, "CrashLoopBackOff: no");
+    // The decision is stored before it has an effect.
+    assert_eq!(
+        reconcile(&cluster, &mut observed).cluster.broker,
+        cluster.broker
+    );
+    let plan = reconcile(&cluster, &mut observed);
+    assert_eq!(reasons(&plan), [ROLLED_BACK]);
+    assert_eq!(
+        Vec::from_iter(plan.cluster.broker.config.keys()),
+        ["fileReservedTime"]
+    );
+    assert_eq!(plan.cluster.broker.groups, 3);
+    assert_eq!(plan.restarts()[0].pod, "demo-broker-2-0");
+}
+
+#[test]
+fn a_pod_without_a_node_counts_after_five_minutes_and_only_if_it_needs_other_room() {
+    let larger = json!({"resources": {"requests": {"memory": "1Ti"}}});
+    let key = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
+    for (after, expected) in [(larger, &[ROLLED_BACK][..]), (key, &[])] {
+        let (cluster, mut observed) = changed(with_broker(json!({})), with_broker(after));
+        observed
+            .pods
+            .iter_mut()
+            .rev()
+            .skip(1)
+            .for_each(|pod| pod.ip = Some("10.0.0.1".to_owned()));
+        fail_last_broker(&mut observed, "Unschedulable: Insufficient memory");
+        for (second, expected) in [(0, &[][..]), (299, &[]), (300, expected)] {
+            observed.now = Timestamp::from_second(second).unwrap();
+            assert_eq!(reasons(&reconcile(&cluster, &mut observed)), expected);
+        }
+    }
+}
+
+#[test]
+fn a_group_that_no_longer_passes_its_send_check_is_rolled_back_after_a_minute() {
+    let after = with_broker(json!({"config": {"flushDiskType": "SYNC_FLUSH"}}));
+    let (cluster, mut observed) = changed(with_broker(json!({})), after);
+    let check = |observed: &mut ObservedCluster, result: Result<(), String>| {
+        observed.pods[2].server.as_mut().unwrap().send_check = Some(result);
+    };
+    observed.pods[3].server.as_mut().unwrap().config_hash = Some("old".to_owned());
+    check(&mut observed, Ok(()));
+    assert_eq!(
+        reconcile(&cluster, &mut observed).restarts()[0].pod,
+        "demo-broker-1-0"
+    );
+    check(&mut observed, Err("FLUSH_DISK_TIMEOUT".to_owned()));
+    for (second, expected) in [(0, &[][..]), (59, &[]), (60, &[ROLLED_BACK])] {
+        observed.now = Timestamp::from_second(second).unwrap();
+        let plan = reconcile(&cluster, &mut observed);
+        assert_eq!((reasons(&plan), plan.disruption), (expected.to_vec(), None));
+    }
+    assert_eq!(
+        reconcile(&cluster, &mut observed).restarts()[0].pod,
+        "demo-broker-0-0"
+    );
+}

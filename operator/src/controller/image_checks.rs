@@ -1,0 +1,114 @@
+//! Starts, reads and deletes the pods that check new images.
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::PostParams;
+use kube::{Api, ResourceExt as _};
+use operator_core::build::{IMAGE_CHECK, LABEL_COMPONENT};
+use operator_core::plan::{
+    ObservedCluster, ObservedImageCheck, ReconcilePlan, RejectedSpecChange, image_check_failed,
+};
+
+use super::snapshot::failure_reason;
+use super::volumes::remove;
+use crate::controller::context::ReconcileContext;
+use crate::error::{Error, KubeResultExt, is_conflict};
+
+pub(super) fn is_image_check(pod: &Pod) -> bool {
+    pod.labels()
+        .get(LABEL_COMPONENT)
+        .is_some_and(|component| component == IMAGE_CHECK)
+}
+
+/// Only our containers count: one that a service mesh has added never ends.
+pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| status.container_statuses.iter().flatten());
+    let ends = Vec::from_iter(
+        (statuses.filter(|container| container.name.starts_with(IMAGE_CHECK))).map(|container| {
+            container
+                .state
+                .as_ref()
+                .and_then(|state| state.terminated.as_ref())
+        }),
+    );
+    let outcome = if let Some(end) = ends.iter().flatten().find(|end| end.exit_code != 0) {
+        let said = end
+            .message
+            .as_deref()
+            .or(end.reason.as_deref())
+            .unwrap_or_default();
+        Some(Err(format!("exit code {}: {}", end.exit_code, said.trim())))
+    } else if !ends.is_empty() && ends.iter().all(Option::is_some) {
+        Some(Ok(()))
+    } else {
+        failure_reason(pod).map(Err)
+    };
+    ObservedImageCheck {
+        uid: pod.uid().unwrap_or_default(),
+        outcome,
+    }
+}
+
+/// Makes the pods of the plan, and deletes all others. Returns why Kubernetes refuses one.
+pub(super) async fn reconcile(
+    context: &ReconcileContext,
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+) -> Result<Option<RejectedSpecChange>, Error> {
+    let api: Api<Pod> = Api::namespaced(context.client.clone(), &plan.cluster.namespace);
+    for (name, check) in &observed.image_checks {
+        if plan.image_checks.iter().all(|pod| pod.name_any() != *name) {
+            remove(&api, name, Some(check.uid.clone())).await?;
+        }
+    }
+    for pod in &plan.image_checks {
+        if observed.image_checks.contains_key(&pod.name_any()) {
+            continue;
+        }
+        let created = match api.create(&PostParams::default(), pod).await {
+            Err(error) if is_conflict(&error) => Ok(()),
+            created => created.map(drop),
+        };
+        match created.during(|| "create it".to_owned()) {
+            Err(error) if error.is_permanent() => {
+                return Ok(Some(image_check_failed(pod, &error.to_string())));
+            }
+            created => created?,
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_check_is_passed_when_our_containers_have_ended_well() {
+        let outcome = |states: &[(&str, Value)]| {
+            let statuses = Vec::from_iter(states.iter().map(|(name, state)| {
+                json!({"name": name, "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state})
+            }));
+            let pod = json!({"metadata": {}, "status": {"containerStatuses": statuses}});
+            observe(&serde_json::from_value(pod).unwrap()).outcome
+        };
+        let ended = |code: i32| {
+            (
+                "image-check-broker",
+                json!({"terminated": {"exitCode": code, "message": "exec format error\n"}}),
+            )
+        };
+        let runs = |name| (name, json!({"running": {}}));
+        assert_eq!(outcome(&[]), None);
+        assert_eq!(outcome(&[ended(0), runs("image-check-backup")]), None);
+        assert_eq!(outcome(&[ended(0), runs("mesh")]), Some(Ok(())));
+        assert_eq!(
+            outcome(&[ended(255)]),
+            Some(Err("exit code 255: exec format error".to_owned()))
+        );
+    }
+}
