@@ -241,7 +241,6 @@ impl LocalClusterSupervisor {
                 })
                 .collect(),
             takes_update: true,
-            now: jiff::Timestamp::now(),
             ..ObservedCluster::default()
         }
     }
