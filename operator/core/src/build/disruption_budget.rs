@@ -38,7 +38,8 @@ pub(crate) fn build(
 ) -> Vec<PodDisruptionBudget> {
     let mut budgets = Vec::new();
     if let Some(limit) = cluster.name_server.disruption_budget.limit() {
-        budgets.push(of_stateful_set(cluster, None, limit));
+        let elects = cluster.failover.controllers.is_some();
+        budgets.push(of_stateful_set(cluster, None, limit, elects));
     }
     let Some(limit) = cluster.broker.disruption_budget.limit() else {
         return budgets;
@@ -47,7 +48,8 @@ pub(crate) fn build(
     for (first, _) in owners.iter().filter(|(group, owner)| group == owner) {
         let members = owners.iter().filter(|(_, owner)| owner == first);
         let groups = Vec::from_iter(members.map(|(group, _)| *group));
-        let mut budget = of_stateful_set(cluster, Some(*first), limit);
+        let elects = groups.iter().any(|group| cluster.elects_master(*group));
+        let mut budget = of_stateful_set(cluster, Some(*first), limit, elects);
         if groups.len() > 1 {
             share(cluster, &mut budget, &groups, limit, &is_given_up);
         }
@@ -56,11 +58,12 @@ pub(crate) fn build(
     budgets
 }
 
-/// The budget of one group, or of the name servers.
+/// The budget of one group, or of the name servers. `elects`: its pods take part in elections.
 fn of_stateful_set(
     cluster: &ValidatedClusterSpec,
     group: Option<i32>,
     limit: i32,
+    elects: bool,
 ) -> PodDisruptionBudget {
     let (name, component) = match group {
         None => (
@@ -81,8 +84,9 @@ fn of_stateful_set(
                 match_labels: Some(selector(&cluster.name, Some(component), group)),
                 match_expressions: None,
             }),
-            // Otherwise a broker that is not ready would keep its node from being drained.
-            unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
+            // Otherwise a broker that is not ready would keep its node from being drained. But
+            // during an election no member may be ready, and all of them are needed.
+            unhealthy_pod_eviction_policy: (!elects).then(|| "AlwaysAllow".to_owned()),
         }),
         ..PodDisruptionBudget::default()
     }

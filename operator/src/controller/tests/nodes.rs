@@ -53,6 +53,24 @@ async fn a_broker_that_is_not_ready_keeps_no_node_from_its_drain() {
 }
 
 #[tokio::test]
+async fn no_member_is_evicted_while_all_are_unready_during_an_election() {
+    let failover = json!({"mode": "2m-2s-sync", "broker": {"failover": {}}});
+    for (spec, set, members) in [
+        (dledger(json!({})), "demo-broker-0", 3),
+        (failover.clone(), "demo-broker-0", 2),
+        (failover, "demo-namesrv", 3),
+    ] {
+        let (fake, _) = running(spec).await;
+        for ordinal in 0..members {
+            fake.edit("pods", &format!("{set}-{ordinal}"), |pod| {
+                pod["status"]["conditions"][0]["status"] = json!("False");
+            });
+        }
+        assert!(!fake.evict(&format!("{set}-0")), "{set}");
+    }
+}
+
+#[tokio::test]
 async fn a_broker_that_is_given_up_does_not_use_the_budget_of_other_groups() {
     let (fake, context) = running(json!({"mode": "multi-master", "broker": {"groups": 3}})).await;
     fake.lose_node_of(&["demo-broker-2-0"]);
