@@ -460,7 +460,8 @@ async fn execute(
     apply::prune(context, cluster, &plan.objects, seen).await?;
     done.volumes = volumes::expand(context, cluster, plan, &seen.observed).await?;
     volumes::replace_lost(context, cluster, plan, &seen.observed).await?;
-    volumes::label(context, cluster, &seen.observed).await?;
+    let refused = volumes::label(context, cluster, &seen.observed).await?;
+    done.requests.refusals.extend(refused);
     done.changed = changed;
     // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
     // for Ingresses do.

@@ -53,12 +53,14 @@ where
     super::api(context, cluster.namespace().as_deref())
 }
 
-/// Gives the claims the labels of the spec, which a claim template cannot get later.
+/// Gives the claims the labels of the spec, which a claim template cannot get later. Returns why
+/// Kubernetes refuses them, if it does.
 pub(super) async fn label(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     observed: &ObservedCluster,
-) -> Result<(), Error> {
+) -> Result<Option<RejectedSpecChange>, Error> {
+    let mut refusal = None;
     let wanted = &cluster.spec.labels;
     let keys = Vec::from_iter(wanted.keys().map(String::as_str)).join(",");
     for meta in observed.claims.values().map(|claim| &claim.metadata) {
@@ -84,16 +86,24 @@ pub(super) async fn label(
             .snapshots
             .invalidate(&namespace, &cluster.name_any());
         let claims = api::<PersistentVolumeClaim>(context, cluster);
-        match claims
+        let labelled = match claims
             .patch(name, &PatchParams::default(), &Patch::Merge(patch))
             .await
         {
-            Ok(_) => {}
-            Err(error) if is_not_found(&error) || is_conflict(&error) => {}
-            Err(error) => return Err(error).during(|| format!("label {name}")),
+            Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
+            labelled => labelled.map(drop),
+        };
+        match labelled.during(|| format!("label {name}")) {
+            Err(error) if error.is_permanent() => {
+                refusal.get_or_insert_with(|| RejectedSpecChange {
+                    reason: "ObjectRefused",
+                    message: format!("{error}. Remedy: allow this, or change spec.labels"),
+                });
+            }
+            labelled => labelled?,
         }
     }
-    Ok(())
+    Ok(refusal)
 }
 
 /// Lets volumes grow that should be larger.

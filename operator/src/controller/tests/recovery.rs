@@ -158,3 +158,16 @@ async fn a_cluster_whose_masters_are_all_fenced_is_not_ready() {
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").1, "NoWritableBroker");
 }
+
+#[tokio::test]
+async fn a_refused_label_of_a_claim_is_reported_and_stops_nothing() {
+    let (fake, context) = running(json!({"mode": "single-master"})).await;
+    // With this, every patch of a claim is refused.
+    fake.state().no_growth = true;
+    let spec = json!({"mode": "single-master", "labels": {"team": "shop"}});
+    fake.user_applies("demo", spec);
+    nodes::reconcile_times(&fake, &context, 12).await;
+    let (_, reason, message) = condition(&fake, "demo", "Degraded");
+    assert_eq!(reason, "ObjectRefused");
+    assert!(message.contains("cannot label data-demo-"), "{message}");
+}
