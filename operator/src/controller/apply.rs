@@ -17,10 +17,10 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::{NamespaceResourceScope, Status};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
-use operator_core::api::RocketCluster;
+use operator_core::api::{RocketCluster, SecurityEnforcementMode};
 use operator_core::build::DesiredKubeObjects;
 use operator_core::names;
-use operator_core::plan::{PodRestart, RejectedSpecChange};
+use operator_core::plan::{ObservedCluster, PodRestart, RejectedSpecChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -40,22 +40,27 @@ pub(super) async fn apply(
     seen: &ClusterSnapshot,
 ) -> Result<(BTreeSet<String>, Vec<RejectedSpecChange>), Error> {
     let entries = [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
+    let is_external = |name: &str| name.ends_with(&names::external(""));
     let is_for_people = |service: &Service| {
         let name = service.name_any();
-        entries.contains(&name) || name.ends_with(&names::external(""))
+        entries.contains(&name) || is_external(&name)
     };
-    let (optional, needed): (Vec<_>, Vec<_>) =
+    let (mut optional, needed): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_for_people);
-    let policies = async {
-        let (wanted, live) = (&objects.network_policies, &seen.network_policies);
-        if seen.stateful_sets.is_empty() {
-            // The first pods must not start open to everybody.
-            apply_all(context, cluster, wanted, live).await?;
-            return Ok(Vec::new());
-        }
-        apply_optional(context, cluster, wanted, live).await
+    let (wanted, live) = (&objects.network_policies, &seen.network_policies);
+    let policies = if seen.stateful_sets.is_empty() {
+        // The first pods must not start open to everybody.
+        apply_all(context, cluster, wanted, live).await?;
+        Vec::new()
+    } else {
+        apply_optional(context, cluster, wanted, live).await?
     };
-    let (.., services, budgets, policies) = futures::try_join!(
+    // A cluster is opened to clients outside only when it has the protection of the same spec.
+    let is_open = seen.services.keys().any(|name| is_external(name));
+    if !is_open && (!policies.is_empty() || lacks_security(cluster, &seen.observed)) {
+        optional.retain(|service| !is_external(&service.name_any()));
+    }
+    let (.., services, budgets) = futures::try_join!(
         apply_all(
             context,
             cluster,
@@ -71,7 +76,6 @@ pub(super) async fn apply(
             &objects.pod_disruption_budgets,
             &seen.pod_disruption_budgets,
         ),
-        policies,
     )?;
     let changed = apply_all(
         context,
@@ -81,6 +85,24 @@ pub(super) async fn apply(
     )
     .await?;
     Ok((changed, [services, budgets, policies].concat()))
+}
+
+/// Whether a server does not have the TLS, or does not ask for the users, that the spec demands.
+fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster) -> bool {
+    let Some(wanted) = &cluster.spec.security else {
+        return false;
+    };
+    let enforcing = SecurityEnforcementMode::Enforcing;
+    let needs_users = (wanted.authentication.as_ref()).is_some_and(|users| users.mode == enforcing);
+    let mut pods = observed.pods.iter().filter(|pod| !pod.ignored);
+    observed.unusable_tls_secret.is_some()
+        || pods.any(|pod| {
+            let lacks_tls = wanted.tls.as_ref().is_some_and(|tls| {
+                (pod.tls.as_ref()).is_none_or(|own| tls.mode == enforcing && own.mode != enforcing)
+            });
+            let is_broker = names::group_of(&pod.name).is_some();
+            lacks_tls || needs_users && is_broker && !pod.enforces_users
+        })
 }
 
 /// Applies objects without which the servers run, too. One that is refused holds nothing else back.

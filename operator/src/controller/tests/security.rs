@@ -395,3 +395,45 @@ async fn the_certificate_follows_the_host_for_clients_outside() {
         assert!(secrets(&fake) == issued);
     }
 }
+
+fn has_external_service(fake: &FakeKube) -> bool {
+    let services = fake.names("services");
+    services.iter().any(|name| name.ends_with("-external"))
+}
+
+fn with_node_ports() -> Value {
+    let access = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
+    json!({"mode": "single-master", "access": access})
+}
+
+#[tokio::test]
+async fn access_is_opened_only_when_all_servers_have_the_security_of_the_same_edit() {
+    let (fake, context) = running(json!({"mode": "single-master"})).await;
+    let mut spec = with_node_ports();
+    spec["security"] = enforcing(Some("mine"))["security"].take();
+    fake.user_applies("demo", spec);
+    nodes::reconcile_times(&fake, &context, 10).await;
+    assert!(!has_external_service(&fake));
+    fake.insert("secrets", tls_secret("mine").await);
+    nodes::reconcile_times(&fake, &context, 2).await;
+    assert!(!has_external_service(&fake));
+    converge(&fake, &context, "demo").await;
+    assert!(has_external_service(&fake));
+}
+
+#[tokio::test]
+async fn access_is_opened_only_with_the_network_policy_of_the_same_edit() {
+    let mut spec = with_node_ports();
+    spec["networkPolicy"] = json!({"enabled": true});
+    let (other, _) = running(spec.clone()).await;
+    let name = other.names("networkpolicies").remove(0);
+    let (fake, context) = running(json!({"mode": "single-master"})).await;
+    let metadata = json!({"name": name, "namespace": "shop"});
+    fake.insert("networkpolicies", json!({"metadata": metadata}));
+    fake.user_applies("demo", spec);
+    nodes::reconcile_times(&fake, &context, 3).await;
+    assert!(!has_external_service(&fake));
+    fake.remove("networkpolicies", &name);
+    converge(&fake, &context, "demo").await;
+    assert!(has_external_service(&fake));
+}
