@@ -37,8 +37,22 @@ const MAX_SETTINGS_BYTES: usize = 48 * 1024;
 const START_DEADLINE_SECONDS: i64 = 300;
 /// A healthy group may fail its send check for this long.
 const SEND_DEADLINE_SECONDS: i64 = 60;
-/// Reasons of Kubernetes that say nothing about whether a container can run.
-const NOT_CRASHES: [&str; 3] = ["Unschedulable", "SchedulingGated", "Evicted"];
+/// Reasons of Kubernetes that say nothing about whether a container can run: the pod has no node,
+/// or its node has refused or stopped it. `OutOf` begins several reasons.
+const NOT_CRASHES: [&str; 10] = [
+    "Unschedulable",
+    "SchedulingGated",
+    "Evicted",
+    "Preempting",
+    "Terminated",
+    "NodeShutdown",
+    "NodeAffinity",
+    "OutOf",
+    "UnexpectedAdmissionError",
+    "Failed",
+];
+/// Reasons of Kubernetes for an image that a node does not get.
+const PULL_FAILURES: [&str; 3] = ["ErrImage", "ImagePullBackOff", "RegistryUnavailable"];
 /// Parts of the names of keys about users, permissions and TLS, in lower case.
 const SECURITY_KEYS: [&str; 3] = ["auth", "acl", "tls"];
 /// The same for keys that decide how files are laid out.
@@ -365,6 +379,12 @@ impl ComponentRecord {
             good.image != current.image && changed.any(|pod| pod.server.is_some());
         let needs_other_room = good.resources != current.resources || good.pod != current.pod;
         let failure = state.failure(&pods, needs_other_room)?;
+        let trouble = failure.pod.and_then(|pod| pod.trouble.as_deref());
+        let is_pull = trouble.is_some_and(|said| PULL_FAILURES.iter().any(|r| said.starts_with(r)));
+        if is_pull && good.image == current.image && good.pod == current.pod {
+            // The last good settings need the same images from the same registry.
+            return None;
+        }
         if *good == current {
             // These settings are not good either, so the next ones get all the time they need.
             if failure.pod.is_some_and(crashes) {

@@ -145,3 +145,30 @@ async fn a_group_that_stops_taking_sends_holds_the_roll_unless_it_took_none_befo
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
 }
+
+#[tokio::test]
+async fn a_fault_of_the_node_or_the_registry_rolls_nothing_back() {
+    let waiting = json!({"name": "broker", "image": "", "imageID": "", "ready": false, "restartCount": 0,
+        "state": {"waiting": {"reason": "ImagePullBackOff"}}});
+    for status in [
+        json!({"phase": "Failed", "reason": "Terminated"}),
+        json!({"phase": "Failed", "reason": "OutOfcpu"}),
+        json!({"phase": "Pending", "containerStatuses": [waiting]}),
+    ] {
+        let (fake, context) = running(single_master("1", json!({}))).await;
+        let change = json!({"flushDiskType": "SYNC_FLUSH"});
+        fake.user_applies("demo", single_master("1", change));
+        reconcile_times(&fake, &context, 1).await;
+        fake.edit("pods", "demo-broker-0-0", |pod| {
+            pod["status"] = status.clone()
+        });
+        for _ in 0..3 {
+            reconcile_once(&fake, &context, "demo").await.unwrap();
+        }
+        assert_ne!(
+            condition(&fake, "demo", "Degraded").1,
+            "RolledBack",
+            "{status}"
+        );
+    }
+}
