@@ -130,9 +130,15 @@ impl PodSettings {
             let is_like = |key: &str| parts.iter().any(|part| key.to_lowercase().contains(part));
             Vec::from_iter(config.iter().filter(|(key, _)| is_like(key)))
         };
+        // A variable such as `JAVA_OPT` may have options for TLS or permissions.
+        let variables = Vec::from_iter(pod.env.iter().filter(|env| {
+            let value = env.value.as_deref().unwrap_or_default().to_lowercase();
+            SECURITY_KEYS.iter().any(|part| value.contains(part))
+        }));
         let security = (
             &cluster.security,
             keys_like(&SECURITY_KEYS),
+            variables,
             &pod.service_account_name,
         );
         let membership = (

@@ -172,3 +172,14 @@ async fn a_fault_of_the_node_or_the_registry_rolls_nothing_back() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_variable_about_security_is_not_rolled_back() {
+    let (fake, context) = running(single_master("1", json!({}))).await;
+    let mut spec = single_master("1", json!({"endsTheStart": true}));
+    let options = json!({"name": "JAVA_OPT", "value": "-Dtls.server.mode=enforcing"});
+    spec["broker"]["pod"] = json!({"env": [options]});
+    fake.user_applies("demo", spec);
+    reconcile_times(&fake, &context, 10).await;
+    assert_eq!(condition(&fake, "demo", "Degraded").1, "RollbackRefused");
+}
