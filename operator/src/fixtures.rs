@@ -5,10 +5,14 @@
 mod addresses;
 pub(crate) mod bad_changes;
 pub(crate) mod chaos;
+mod clients;
+pub(crate) mod clock;
 mod failover;
 mod groups;
+pub(crate) mod metadata;
 pub(crate) mod migration;
 mod nodes;
+mod owners;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -108,6 +112,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) refuses_ingresses: Option<String>,
     /// The address that each broker has looked up at its start, by the uid of its pod.
     advertised: BTreeMap<String, String>,
+    /// Brokers are ready only while a name server runs, as real ones are.
+    pub(crate) needs_name_server: bool,
     /// Node ports of other programs.
     pub(crate) taken_ports: BTreeSet<i64>,
     /// Why a StatefulSet can create no pods, by its name.
@@ -295,7 +301,7 @@ impl FakeKube {
                 if there.as_ref().is_none_or(|pod| !is_ready(pod)) {
                     away += 1;
                 }
-                let ready = state.advance(&name);
+                let ready = state.advance(&name) && state.finds_name_server(&name);
                 let mut pod = match there {
                     Some(mut pod) => {
                         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
@@ -309,7 +315,9 @@ impl FakeKube {
                         }
                         pod
                     }
-                    None if state.no_pods.contains_key(&key.2) => continue,
+                    None if state.no_pods.contains_key(&key.2) || !state.has_file(&name) => {
+                        continue;
+                    }
                     None => state.new_pod(&set, &revision, &name),
                 };
                 state.leave_unscheduled(&name, &mut pod);
@@ -1005,9 +1013,7 @@ impl FakeKubeState {
         if is_new {
             object["metadata"]["uid"] = json!(format!("uid-{}", self.number()));
             if key.0 == "services" && object["spec"]["clusterIP"].is_null() {
-                let number = self.number();
-                object["spec"]["clusterIP"] =
-                    json!(format!("10.96.{}.{}", number / 250, number % 250));
+                object["spec"]["clusterIP"] = self.new_cluster_ip();
             }
         }
         self.applied.insert(key.clone(), body);

@@ -25,6 +25,7 @@
 
 mod dynamic_config;
 mod failover;
+pub mod forecast;
 mod gate;
 pub mod group;
 mod hibernate;

@@ -16,6 +16,8 @@ use crate::keys;
 pub struct SpecHash {
     pub name_server: String,
     pub broker: String,
+    /// The fields that can replace a default of the operator, for both kinds.
+    pub overrides: String,
 }
 
 impl SpecHash {
@@ -56,6 +58,10 @@ impl SpecHash {
              }| tls,
         );
         Self {
+            overrides: fingerprint(&json!({
+                "image": image, "nameServer": name_server_fields(name_server),
+                "broker": broker_fields(broker),
+            })),
             name_server: fingerprint(&json!({
                 "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
                 "security": {"tls": tls}, "nameServer": name_server_fields(name_server),

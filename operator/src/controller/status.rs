@@ -23,6 +23,8 @@ use crate::error::{Error, KubeResultExt, is_not_found};
 /// The current time in whole seconds, as the API server stores it.
 pub(super) fn now() -> Time {
     let now = Timestamp::now();
+    #[cfg(test)]
+    let now = crate::fixtures::clock::simulated().unwrap_or(now);
     Time(Timestamp::from_second(now.as_second()).unwrap_or(now))
 }
 

@@ -6,6 +6,7 @@ mod fleet;
 mod migration;
 mod nodes;
 mod recovery;
+mod rules;
 mod scaling;
 mod security;
 mod simulation;

@@ -1,150 +1,166 @@
-//! What a changed file would do to a running RocketCluster: which pods would restart, and what
-//! changes without a restart. It compares the objects that the operator makes of both.
+//! Prints what a changed file would do to a running RocketCluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use operator_core::build::{DYNAMIC_MARK, DesiredKubeObjects};
+use operator_core::api::{CleanupPolicy, MessageType, RocketCluster, RocketTopic};
+use operator_core::build::{LABEL_CLUSTER, build};
 use operator_core::plan::desired_pods;
-use serde_json::Value;
+use operator_core::plan::forecast::forecast;
+use operator_core::status::PROGRESSING;
+use operator_core::validate::{OperatorDefaults, validate};
+use serde_json::{Value, from_value};
 
-use crate::manifest::{self, ClusterManifest};
+use crate::manifest;
 
-/// Prints the changes. `running` returns the RocketCluster of this name, if there is one.
-pub(super) fn show(file: &Path, running: impl Fn(&str) -> Result<Option<Value>>) -> Result<()> {
+/// Prints the changes. `wanted` is the cluster on the command line, and `get` runs `kubectl get`.
+pub(super) fn show(
+    file: &Path,
+    wanted: Option<&str>,
+    get: impl Fn(&[&str]) -> Result<Option<Value>>,
+) -> Result<()> {
     let text = manifest::read(file)?;
     // The first look only finds the name, so the rules about changes do not apply yet.
     let new = manifest::check(file, &text, None)?;
-    let old = running(&new.cluster.name)?;
-    let Some(old) = old else {
+    let name = new.cluster.name.as_str();
+    ensure!(
+        wanted.is_none_or(|wanted| wanted == name),
+        "{} has the RocketCluster {name}",
+        file.display()
+    );
+    let Some(old) = get(&["rocketcluster", name, "--ignore-not-found"])? else {
         let pods = desired_pods(&new.cluster).len();
-        say!(
-            "there is no {} yet: it would be created, with {pods} pods",
-            new.cluster.name
-        );
+        say!("there is no {name} yet: it would be created, with {pods} pods");
         return Ok(());
     };
-    let new = manifest::check(file, &text, Some(&old))?;
-    let old = manifest::check(Path::new("the running cluster"), &old.to_string(), None)?;
-    let changes = compare(&old, &new);
+    let new = manifest::check(file, &text, Some(&old))?.value;
+    let items = |arguments: &[&str]| -> Result<Value> {
+        let list = get(arguments)?.context("kubectl has printed no list")?;
+        Ok(list["items"].clone())
+    };
+    let of_cluster = format!("{LABEL_CLUSTER}={name}");
+    let sets: Vec<StatefulSet> = from_value(items(&["statefulsets", "-l", &of_cluster])?)?;
+    let topics: Vec<RocketTopic> = from_value(items(&["rockettopics"])?)?;
+    let (old, new): (RocketCluster, RocketCluster) = (from_value(old)?, from_value(new)?);
+    let changes = compare(&old, new, &sets, &topics)?;
     if changes.is_empty() {
         say!("nothing would change");
     }
     for change in changes {
         say!("{change}");
     }
+    let mut conditions = old.status.iter().flat_map(|status| &status.conditions);
+    if old.spec.paused || conditions.any(|c| c.type_ == PROGRESSING && c.status == "True") {
+        say!("an earlier change may still restart pods: see `kubectl rocket plan {name}`");
+    }
     Ok(())
 }
 
+/// The operator's defaults, as far as a running cluster shows them.
+fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -> OperatorDefaults {
+    let mut defaults = OperatorDefaults::default();
+    if let Some(version) = cluster
+        .status
+        .as_ref()
+        .and_then(|s| s.operator_version.clone())
+    {
+        defaults.tag = version;
+    }
+    let repository = || {
+        let pod = sets.first()?.spec.as_ref()?.template.spec.as_ref()?;
+        Some(pod.containers.first()?.image.as_ref()?.rsplit_once('/')?.0)
+    };
+    if (cluster.spec.image.as_ref()).is_none_or(|image| image.repository.is_none())
+        && let Some(repository) = repository()
+    {
+        repository.clone_into(&mut defaults.repository);
+    }
+    defaults
+}
+
+/// The number of broker groups that have each ordered or compacted topic of a cluster.
+fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32> {
+    let placement = |topic: &RocketTopic| {
+        let (spec, status) = (&topic.spec, topic.status.as_ref()?);
+        let is_ordered = spec.message_type == Some(MessageType::Fifo)
+            || spec.cleanup_policy == Some(CleanupPolicy::Compaction);
+        let groups = status
+            .broker_groups
+            .as_ref()?
+            .split_once('/')?
+            .0
+            .parse()
+            .ok()?;
+        (is_ordered && spec.cluster == cluster).then_some((status.name.clone()?, groups))
+    };
+    topics.iter().filter_map(placement).collect()
+}
+
 /// One line for each kind of change.
-fn compare(old: &ClusterManifest, new: &ClusterManifest) -> Vec<String> {
-    let pods = |manifest: &ClusterManifest| -> BTreeMap<String, String> {
-        desired_pods(&manifest.cluster)
-            .into_iter()
-            .map(|wanted| (wanted.pod, wanted.stateful_set))
-            .collect()
+fn compare(
+    running: &RocketCluster,
+    changed: RocketCluster,
+    sets: &[StatefulSet],
+    topics: &[RocketTopic],
+) -> Result<Vec<String>> {
+    let defaults = operator_defaults(running, sets);
+    let changed = RocketCluster {
+        spec: changed.spec,
+        ..running.clone()
     };
-    let (before, after) = (pods(old), pods(new));
-    let only_in = |here: &BTreeMap<String, String>, there: &BTreeMap<String, String>| {
-        let names: Vec<&str> = here
-            .keys()
-            .filter(|pod| !there.contains_key(*pod))
-            .map(String::as_str)
-            .collect();
-        names.join(", ")
-    };
+    let (old, new) = (
+        validate(running, &defaults)?,
+        validate(&changed, &defaults)?,
+    );
+    let effects = forecast(&old, &new, sets, &ordered_topics(&old.name, topics));
     let mut lines = Vec::new();
-    for (verb, names) in [
-        ("create", only_in(&after, &before)),
-        ("remove", only_in(&before, &after)),
-    ] {
+    let mut add = |what: &str, names: &[String]| {
         if !names.is_empty() {
-            lines.push(format!("{verb}: {names}"));
+            lines.push(format!("{what}: {}", names.join(", ")));
         }
+    };
+    add("create", &effects.created);
+    add("remove", &effects.removed);
+    for (why, pods) in by_reasons(&effects.restarts) {
+        add(&format!("restart one at a time, because of {why}"), &pods);
     }
-    // Pods with the same reasons are in one line.
-    let mut restarts: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    let mut at_once: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for (pod, set) in after.iter().filter(|(pod, _)| before.contains_key(*pod)) {
-        let file =
-            |objects: &DesiredKubeObjects| objects.config_of(pod).unwrap_or_default().to_owned();
-        let (static_keys, dynamic_keys) = changed_keys(&file(&old.objects), &file(&new.objects));
-        let mut reasons: Vec<String> = static_keys.into_iter().collect();
-        if template(&old.objects, set) != template(&new.objects, set) {
-            reasons.push("pod settings".to_owned());
-        }
-        if !reasons.is_empty() {
-            restarts.entry(reasons.join(", ")).or_default().push(pod);
-        } else if !dynamic_keys.is_empty() {
-            let keys: Vec<String> = dynamic_keys.into_iter().collect();
-            at_once.entry(keys.join(", ")).or_default().push(pod);
-        }
+    for (keys, pods) in by_reasons(&effects.reconfigured) {
+        add(&format!("change {keys} without a restart"), &pods);
     }
-    for (why, pods) in restarts {
-        lines.push(format!(
-            "restart one at a time, because of {why}: {}",
-            pods.join(", ")
-        ));
-    }
-    for (keys, pods) in at_once {
-        lines.push(format!(
-            "change {keys} without a restart: {}",
-            pods.join(", ")
-        ));
-    }
-    if lines.is_empty() && old.objects != new.objects {
+    add("move keys to other queues", &effects.key_moves);
+    add(
+        "remove no group until spec.broker.rebalanceTopics lets the keys move of",
+        &effects.blocking_topics,
+    );
+    if lines.is_empty() && !new.paused && build(&old) != build(&new) {
         lines.push("change Services, labels or other objects, without a restart".to_owned());
     }
-    lines
+    Ok(lines)
 }
 
-fn template<'a>(
-    objects: &'a DesiredKubeObjects,
-    set: &str,
-) -> Option<&'a k8s_openapi::api::core::v1::PodTemplateSpec> {
-    let named = |s: &&StatefulSet| s.metadata.name.as_deref() == Some(set);
-    let found = objects.stateful_sets.iter().find(named)?;
-    Some(&found.spec.as_ref()?.template)
-}
-
-/// The keys whose values differ: those that need a restart, and those that do not.
-fn changed_keys(old: &str, new: &str) -> (BTreeSet<String>, BTreeSet<String>) {
-    let parts = |file: &str| -> [BTreeSet<String>; 2] {
-        let mut parts = [BTreeSet::new(), BTreeSet::new()];
-        let mut part = 0;
-        for line in file.lines() {
-            if line == DYNAMIC_MARK {
-                part = 1;
-            } else {
-                parts[part].insert(line.to_owned());
-            }
-        }
-        parts
-    };
-    let keys = |old: &BTreeSet<String>, new: &BTreeSet<String>| {
-        let lines = old.symmetric_difference(new);
+/// Pods with the same reasons are in one line.
+fn by_reasons(pods: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
+    let mut lines: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (pod, reasons) in pods {
         lines
-            .filter_map(|line| Some(line.split_once('=')?.0.to_owned()))
-            .collect()
-    };
-    let ([old_static, old_dynamic], [new_static, new_dynamic]) = (parts(old), parts(new));
-    (
-        keys(&old_static, &new_static),
-        keys(&old_dynamic, &new_dynamic),
-    )
+            .entry(reasons.join(", "))
+            .or_default()
+            .push(pod.clone());
+    }
+    lines
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn cluster(spec: &str) -> ClusterManifest {
+    fn cluster(spec: &str) -> RocketCluster {
         let text = format!(
             "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
         );
-        manifest::parse(&text, None).unwrap()
+        from_value(manifest::parse(&text, None).unwrap().value).unwrap()
     }
 
     #[test]
@@ -176,8 +192,45 @@ mod tests {
                     "restart one at a time, because of pod settings: demo-namesrv-0, demo-namesrv-1",
                 ],
             ),
+            (
+                "{mode: multi-master, access: {type: LoadBalancer}}",
+                vec![
+                    "restart one at a time, because of externalGrpcServerPort, pod settings: demo-broker-0-0, demo-broker-1-0",
+                    "restart one at a time, because of externalListenPort, pod settings: demo-namesrv-0, demo-namesrv-1",
+                ],
+            ),
         ] {
-            assert_eq!(compare(&old, &cluster(spec)), expected, "{spec}");
+            assert_eq!(
+                compare(&old, cluster(spec), &[], &[]).unwrap(),
+                expected,
+                "{spec}"
+            );
+        }
+    }
+
+    #[test]
+    fn whose_keys_a_change_moves() {
+        let topic = serde_json::json!({
+            "metadata": {"name": "orders"},
+            "spec": {"cluster": "demo", "messageType": "FIFO"},
+            "status": {"name": "orders", "brokerGroups": "2/2"},
+        });
+        let (old, topics) = (
+            cluster("{mode: multi-master}"),
+            [from_value(topic).unwrap()],
+        );
+        for (broker, last) in [
+            ("{groups: 3}", "create: demo-broker-2-0"),
+            ("{groups: 1}", "lets the keys move of: orders"),
+            (
+                "{groups: 3, rebalanceTopics: [orders]}",
+                "other queues: orders",
+            ),
+            ("{fenced: [demo-broker-1-0]}", "other queues: orders"),
+        ] {
+            let new = cluster(&format!("{{mode: multi-master, broker: {broker}}}"));
+            let lines = compare(&old, new, &[], &topics).unwrap();
+            assert!(lines.last().unwrap().ends_with(last), "{lines:?}");
         }
     }
 }

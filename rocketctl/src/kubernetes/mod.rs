@@ -186,14 +186,8 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
         KubectlPluginCommand::Plan {
             target,
             file: Some(file),
-        } => changes::show(&file, |name| {
-            let wanted = target.cluster.as_deref().unwrap_or(name);
-            ensure!(
-                wanted == name,
-                "{} has the RocketCluster {name}",
-                file.display()
-            );
-            kubectl.json_opt(&["get", "rocketcluster", name, "--ignore-not-found"])
+        } => changes::show(&file, target.cluster.as_deref(), |what| {
+            kubectl.json_opt(&[&["get"], what].concat())
         }),
         KubectlPluginCommand::WhatIf {
             target,

@@ -690,7 +690,7 @@ mod tests {
         );
         let manifest = manifest::parse(&text, None).unwrap();
         plan(
-            &manifest.objects,
+            &operator_core::build::build(&manifest.cluster),
             &KubeSecretsByName::new(),
             &mut LocalPodAddresses::new(network),
             Path::new("/x/demo"),

@@ -12,7 +12,6 @@ use std::sync::LazyLock;
 use anyhow::{Context, Result, anyhow, bail};
 use broker::BrokerSettings;
 use operator_core::api::{self, PullPolicy, RocketCluster, SecurityEnforcementMode};
-use operator_core::build::DesiredKubeObjects;
 use operator_core::validate::{
     OperatorDefaults, ValidatedClusterSpec, ValidatedConsoleSpec, validate,
 };
@@ -25,11 +24,10 @@ use crate::state::secrets::{self, KubeSecretsByName};
 const MAX_FILE: u64 = 1_500_000;
 const DEFAULT_NAMESPACE: &str = "default";
 
-/// A checked RocketCluster, and the objects built from it.
+/// A checked RocketCluster.
 pub(crate) struct ClusterManifest {
     pub(crate) value: Value,
     pub(crate) cluster: ValidatedClusterSpec,
-    pub(crate) objects: DesiredKubeObjects,
     /// It runs in the process of `rocketctl up`, not in a pod.
     pub(crate) console: Option<ValidatedConsoleSpec>,
     /// Topics, consumer groups and users of the same file.
@@ -224,7 +222,6 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     }
     check_broker_config(&cluster, &mut warnings).map_err(one)?;
     check_name_server_config(&cluster, &mut warnings).map_err(one)?;
-    let objects = operator_core::build::build(&cluster);
     let topics = ManifestMetadataResources::from_objects(&cluster.name, &declared).map_err(one)?;
     if cluster.security.authentication.is_none()
         && let Some(user) = topics.users().into_values().next()
@@ -238,7 +235,6 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         secrets,
         value,
         cluster,
-        objects,
         console,
         warnings,
     })
@@ -503,6 +499,8 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
 
 #[cfg(test)]
 mod tests {
+    use operator_core::build::build;
+
     use super::*;
 
     fn cluster(spec: &str) -> String {
@@ -525,8 +523,12 @@ mod tests {
             ),
             ("demo", "default")
         );
-        assert_eq!(manifest.objects.stateful_sets.len(), 2);
-        assert!(manifest.objects.config_of("demo-broker-0-0").is_some());
+        assert_eq!(build(&manifest.cluster).stateful_sets.len(), 2);
+        assert!(
+            build(&manifest.cluster)
+                .config_of("demo-broker-0-0")
+                .is_some()
+        );
     }
 
     #[test]
@@ -534,7 +536,7 @@ mod tests {
         let text = cluster("{mode: single-master, console: {allowChanges: true, ingress: {}}}");
         let manifest = parse(&text, None).unwrap();
         assert!(manifest.console.unwrap().allow_changes);
-        assert!(manifest.objects.deployments.is_empty());
+        assert!(build(&manifest.cluster).deployments.is_empty());
         assert!(manifest.warnings[0].starts_with("spec.console.ingress has no effect here"));
     }
 
@@ -747,7 +749,7 @@ mod tests {
             assert!(spec.as_object().unwrap().len() >= 5, "{spec}");
             spec["mode"] = mode.into();
             let read = parse(&cluster(&spec.to_string()), Some(&unset.value)).unwrap();
-            assert!(read.objects == unset.objects, "{spec}");
+            assert!(build(&read.cluster) == build(&unset.cluster), "{spec}");
         }
         let key = "{mode: single-master, broker: {config: {deleteWhen: }, pod: {labels: {a: ~}}}}";
         let read = parse(&cluster(key), None).unwrap();

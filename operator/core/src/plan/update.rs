@@ -2,7 +2,7 @@
 //!
 //! Each StatefulSet has notes of what its pod template and configuration were made from. If the new
 //! version builds something else although the user asks for the same, the old template and files
-//! stay. A change of the spec brings the new ones along, because the pods restart anyway.
+//! stay. A change of the spec brings the new ones along if the pods restart for it anyway.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,29 @@ use crate::build::{
 };
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::ValidatedClusterSpec;
+
+/// On a StatefulSet whose update waits: the [`fingerprint`] of what it would get.
+const ANNOTATION_PENDING: &str = "rocketcluster.io/pending-update";
+
+/// Whether a StatefulSet keeps the settings of another version of the operator.
+pub(super) fn is_pending(live: &StatefulSet) -> bool {
+    annotation(live, ANNOTATION_PENDING).is_some()
+}
+
+/// Whether the user asks for something else than `live` was made from.
+pub(super) fn is_changed(live: &StatefulSet, built: &StatefulSet) -> bool {
+    let asked = annotation(built, ANNOTATION_SPEC_HASH);
+    annotation(live, ANNOTATION_SPEC_HASH).is_some_and(|before| Some(before) != asked)
+}
+
+/// Stays the same with changes of the spec that restart no pod, such as slaves for a master. A field
+/// that the user sets to the new version's default is a change for the old one.
+pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &StatefulSet) -> String {
+    let template = annotation(built, ANNOTATION_TEMPLATE).unwrap_or_default();
+    let files = annotation(built, ANNOTATION_FILES).unwrap_or_default();
+    let first_file = files.split(',').next().unwrap_or_default();
+    config_hash(format!("{template} {first_file} {}", cluster.asked.overrides).as_bytes())
+}
 
 /// All objects as they should be now, and the update that waits, if there is one.
 pub(super) fn build_effective(
@@ -37,6 +60,10 @@ pub(super) fn build_effective(
         let name = set.metadata.name.clone().unwrap_or_default();
         let live = observed.stateful_set(&name);
         let live_files = observed.config_files.get(&name);
+        let pending = fingerprint(cluster, set);
+        let live = live.filter(|live| {
+            !is_changed(live, set) || annotation(live, ANNOTATION_PENDING) == Some(pending.as_str())
+        });
         let Some(kept) = live.and_then(|live| pinned_settings(set, files, live, live_files)) else {
             continue;
         };
@@ -45,6 +72,8 @@ pub(super) fn build_effective(
         }
         files.data = Some(kept.files);
         annotate_origin(set, files, &kept.asked, &kept.version);
+        let annotations = set.metadata.annotations.get_or_insert_default();
+        annotations.insert(ANNOTATION_PENDING.to_owned(), pending);
         update.get_or_insert_with(|| PendingUpgrade {
             from: Some(kept.version).filter(|version| !version.is_empty()),
             to: cluster.operator_version.clone(),
@@ -80,8 +109,7 @@ struct PinnedPodSettings {
     version: String,
 }
 
-/// `None` if nothing has to stay: the new version builds the same, or the user asks for something
-/// else.
+/// `None` if nothing has to stay: the new version builds the same.
 fn pinned_settings(
     built: &StatefulSet,
     files: &ConfigMap,
@@ -90,9 +118,6 @@ fn pinned_settings(
 ) -> Option<PinnedPodSettings> {
     let asked = annotation(built, ANNOTATION_SPEC_HASH)?;
     let version = annotation(live, ANNOTATION_VERSION).unwrap_or_default();
-    if annotation(live, ANNOTATION_SPEC_HASH).is_some_and(|before| before != asked) {
-        return None;
-    }
     // The first versions of the operator wrote no notes. Then the template stays as it is.
     let template = match annotation(live, ANNOTATION_TEMPLATE) {
         Some(text) => serde_json::from_str(text).ok()?,

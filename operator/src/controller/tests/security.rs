@@ -166,7 +166,7 @@ fn enforcing(secret: Option<&str>) -> Value {
 }
 
 /// A TLS Secret with an authority of its own, as the operator makes it for another cluster.
-async fn tls_secret(name: &str) -> Value {
+pub(super) async fn tls_secret(name: &str) -> Value {
     let (other, _) = running(json!({"mode": "single-master", "security": {"tls": {}}})).await;
     let data = other.get("secrets", "demo-rocketmq-tls").unwrap()["data"].take();
     json!({"metadata": {"name": name, "namespace": "shop"}, "data": data})

@@ -1,0 +1,108 @@
+//! What a change of the spec will do to a cluster that runs as its old spec says: which pods come,
+//! go and restart, and whose keys move. `kubectl rocket plan` prints it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+
+use super::gate::may_take_messages;
+use super::{desired_pods, update};
+use crate::build::{DYNAMIC_MARK, DesiredKubeObjects, build};
+use crate::validate::ValidatedClusterSpec;
+
+/// The effects of a change, apart from those on objects that restart nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SpecChangeForecast {
+    pub created: Vec<String>,
+    pub removed: Vec<String>,
+    /// The pods that restart at least once, with the reasons.
+    pub restarts: BTreeMap<String, Vec<String>>,
+    /// The other pods that get new values, with the keys.
+    pub reconfigured: BTreeMap<String, Vec<String>>,
+    /// Ordered and compacted topics whose keys go to other queues.
+    pub key_moves: Vec<String>,
+    /// Those that keep groups from being removed, until `rebalanceTopics` names them.
+    pub blocking_topics: Vec<String>,
+}
+
+/// Compares two specs that were validated with the same defaults. `live` are the cluster's
+/// StatefulSets, and `ordered_topics` has the number of broker groups of each ordered or compacted
+/// topic.
+pub fn forecast(
+    old: &ValidatedClusterSpec,
+    new: &ValidatedClusterSpec,
+    live: &[StatefulSet],
+    ordered_topics: &BTreeMap<String, i32>,
+) -> SpecChangeForecast {
+    let mut forecast = SpecChangeForecast::default();
+    if new.paused {
+        return forecast;
+    }
+    let pods = |cluster| -> BTreeMap<String, String> {
+        let pods = desired_pods(cluster).into_iter();
+        pods.map(|wanted| (wanted.pod, wanted.stateful_set))
+            .collect()
+    };
+    let (mut before, after) = (pods(old), pods(new));
+    let (old_objects, new_objects) = (build(old), build(new));
+    for (pod, set) in after {
+        if before.remove(&pod).is_none() {
+            forecast.created.push(pod);
+            continue;
+        }
+        let [old_file, new_file] =
+            [&old_objects, &new_objects].map(|objects| objects.config_of(&pod).unwrap_or_default());
+        let [mut reasons, dynamic_keys] = changed_keys(old_file, new_file);
+        let (from, to) = (find(&old_objects, &set), find(&new_objects, &set));
+        let template = |set: Option<&StatefulSet>| Some(set?.spec.as_ref()?.template.clone());
+        if template(from) != template(to) {
+            reasons.push("pod settings".to_owned());
+        }
+        let live = (live.iter()).find(|live| live.metadata.name.as_ref() == Some(&set));
+        if let (Some(live), Some(to)) = (live, to)
+            && update::is_pending(live)
+            && update::is_changed(live, to)
+            && from.map(|from| update::fingerprint(old, from)) != Some(update::fingerprint(new, to))
+        {
+            reasons.push("the pending update of the operator".to_owned());
+        }
+        if !reasons.is_empty() {
+            forecast.restarts.insert(pod, reasons);
+        } else if !dynamic_keys.is_empty() {
+            forecast.reconfigured.insert(pod, dynamic_keys);
+        }
+    }
+    forecast.removed = before.into_keys().collect();
+    for (topic, &groups) in ordered_topics.iter().filter(|_| !new.hibernated) {
+        let writable = |cluster, groups: i32| {
+            Vec::from_iter((0..groups).filter(|group| may_take_messages(cluster, *group)))
+        };
+        let is_named = new.broker.rebalance_topics.contains(topic);
+        let later = if is_named { new.broker.groups } else { groups };
+        if later > new.broker.groups {
+            forecast.blocking_topics.push(topic.clone());
+        } else if writable(old, groups) != writable(new, later) {
+            forecast.key_moves.push(topic.clone());
+        }
+    }
+    forecast
+}
+
+fn find<'a>(objects: &'a DesiredKubeObjects, name: &str) -> Option<&'a StatefulSet> {
+    (objects.stateful_sets.iter()).find(|set| set.metadata.name.as_deref() == Some(name))
+}
+
+/// The keys whose values differ: those that need a restart, and those that do not.
+fn changed_keys(old: &str, new: &str) -> [Vec<String>; 2] {
+    fn parts(file: &str) -> [BTreeSet<&str>; 2] {
+        let mut lines = file.lines();
+        let fixed = lines.by_ref().take_while(|line| *line != DYNAMIC_MARK);
+        [fixed.collect(), lines.collect()]
+    }
+    let (old, new) = (parts(old), parts(new));
+    [0, 1].map(|part| {
+        let lines = old[part].symmetric_difference(&new[part]);
+        let keys = lines.filter_map(|line| Some(line.split_once('=')?.0.to_owned()));
+        BTreeSet::from_iter(keys).into_iter().collect()
+    })
+}

@@ -1,0 +1,431 @@
+//! What users, Kubernetes and accidents do to a cluster.
+
+use operator_core::validate::size_bytes;
+
+use self::HistoryEvent::*;
+use super::generators::{draw, set};
+use super::*;
+use crate::controller::tests::security::tls_secret;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HistoryEvent {
+    ChangeCluster,
+    /// Creates or changes an object of the other four kinds.
+    ChangeObject,
+    DeleteObject,
+    RecreateUser,
+    /// Deletes an object of any kind but the cluster.
+    DeleteAnything,
+    DeleteService,
+    DeletePod,
+    Evict,
+    LoseNode,
+    Restore,
+    DeliverSecret,
+    TakeNodePort,
+    /// Messages arrive that consumers have not read.
+    Backlog,
+    KillOperator,
+    UpgradeOperator,
+}
+
+#[rustfmt::skip]
+const ALL_EVENTS: &[HistoryEvent] = &[
+    ChangeCluster, ChangeCluster, ChangeCluster, ChangeCluster, ChangeObject, ChangeObject,
+    DeleteObject, RecreateUser, DeleteAnything, DeleteService, DeletePod, Evict, LoseNode, Restore,
+    DeliverSecret, TakeNodePort, Backlog, KillOperator, UpgradeOperator,
+];
+
+/// The fields and events that a history prefers. Drawn evenly from all, those that have to do with
+/// each other would hardly ever meet.
+pub(super) struct HistoryTheme {
+    /// The first spec, before some fields are drawn.
+    start: &'static str,
+    fields: &'static [&'static str],
+    events: &'static [HistoryEvent],
+}
+
+#[rustfmt::skip]
+pub(super) const THEMES: &[HistoryTheme] = &[
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,
+        fields: &["broker.groups", "broker.groups", "broker.fenced", "broker.rebalanceTopics", "broker.scaleIn.lostBrokerGroups"],
+        events: &[ChangeCluster, ChangeCluster, ChangeCluster, Backlog, DeletePod, DeletePod],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "security": {"authentication": {}, "tls": {"mode": "Enforcing"}}}"#,
+        fields: &["security.tls.secretName", "security.tls.secretName", "security.authentication", "security.tls", "broker.groups"],
+        events: &[ChangeCluster, ChangeCluster, DeliverSecret, RecreateUser, DeleteObject],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,
+        fields: &["broker.groups", "mode", "broker.storage.size", "broker.storage.whenScaled", "hibernated"],
+        events: &[ChangeCluster, ChangeObject, DeleteObject, Restore, DeleteAnything, DeleteService],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "2m-2s-async", "updates": {"policy": "Manual"}}"#,
+        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "access"],
+        events: &[ChangeCluster, ChangeCluster, UpgradeOperator, KillOperator, TakeNodePort, Evict],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "2m-2s-sync"}"#,
+        fields: &["mode", "broker.replicasPerGroup", "broker.failover", "broker.fenced", "broker.groups"],
+        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict],
+    },
+    HistoryTheme {
+        start: r#"{"mode": "dledger"}"#,
+        fields: &["broker.replicasPerGroup", "broker.fenced", "broker.config", "broker.groups"],
+        events: ALL_EVENTS,
+    },
+];
+
+/// The objects that may exist beside the cluster: plural, kind and name.
+const OBJECTS: [(&str, &str, &str); 5] = [
+    ("rockettopics", "RocketTopic", "orders"),
+    ("rockettopics", "RocketTopic", "audit"),
+    ("rocketconsumergroups", "RocketConsumerGroup", "billing"),
+    ("rocketusers", "RocketUser", "app"),
+    ("rocketbackups", "RocketBackup", "nightly"),
+];
+/// Fields that are drawn for a new object.
+const FIRST_FIELDS: usize = 4;
+/// Attempts to find a change that the API server accepts.
+const MAX_DRAWS: usize = 10;
+
+/// The spec as the operator checks it; `None` if it is invalid.
+pub(super) fn validated(spec: &Value, version: u32) -> Option<ValidatedClusterSpec> {
+    let cluster = json!({"metadata": {"name": "demo", "namespace": "shop"}, "spec": spec});
+    let defaults = OperatorDefaults {
+        tag: format!("v{version}"),
+        ..OperatorDefaults::default()
+    };
+    validate(&serde_json::from_value(cluster).unwrap(), &defaults).ok()
+}
+
+/// The rules of the API server about changes.
+fn may_follow(old: &Value, new: &Value) -> bool {
+    let size = |spec: &Value, of: &str| spec[of]["storage"]["size"].as_str().and_then(size_bytes);
+    let has_failover = |spec: &Value| spec["broker"]["failover"].is_object();
+    let name_servers = |spec: &Value| spec["nameServer"]["replicas"].as_i64().unwrap_or(3);
+    (old["mode"] == "dledger") == (new["mode"] == "dledger")
+        && ["broker", "nameServer"]
+            .iter()
+            .all(|of| size(new, of) >= size(old, of))
+        && !(has_failover(old) && has_failover(new) && name_servers(old) != name_servers(new))
+}
+
+impl History {
+    fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
+        all.get(self.dice.below(all.len().max(1))).cloned()
+    }
+
+    pub(super) fn apply_spec(&mut self, spec: Value) {
+        self.model.specs.push(spec.clone());
+        self.fake.user_applies("demo", spec);
+    }
+
+    pub(super) fn edit_spec(&mut self, path: &str, value: Value) {
+        self.log.push(format!("{path}: {value}"));
+        let mut spec = self.spec();
+        set(&mut spec, path, value);
+        self.apply_spec(spec);
+    }
+
+    /// Another valid spec. As a user would, it gives up what does not fit the new value.
+    fn draw_spec(&mut self, old: &Value, is_new: bool) -> Value {
+        for _ in 0..MAX_DRAWS {
+            let among = if self.dice.below(4) == 0 {
+                &[]
+            } else {
+                self.theme.fields
+            };
+            let drawn = draw(&mut self.dice, ("rocketclusters", "demo"), among, is_new);
+            let (path, value) = drawn.unwrap();
+            let mut new = old.clone();
+            set(&mut new, &path, value.clone());
+            let others = [
+                ("broker.fenced", Value::Null),
+                ("broker.replicasPerGroup", Value::Null),
+                ("broker.failover", Value::Null),
+                ("nameServer.replicas", json!(3)),
+                ("broker.groups", json!(1)),
+            ];
+            let fitted = others.into_iter().filter(|(other, _)| *other != path);
+            let fitted = fitted.map(|(other, value)| {
+                let mut spec = new.clone();
+                set(&mut spec, other, value);
+                spec
+            });
+            let found = [new.clone()].into_iter().chain(fitted).find(|spec| {
+                validated(spec, self.version).is_some() && (is_new || may_follow(old, spec))
+            });
+            if let Some(spec) = found.filter(|_| new != *old) {
+                self.log.push(format!("{path}: {value}"));
+                return spec;
+            }
+        }
+        old.clone()
+    }
+
+    pub(super) fn change_cluster(&mut self) {
+        let spec = self.draw_spec(&self.spec(), false);
+        self.apply_spec(spec);
+    }
+
+    pub(super) async fn create_all(&mut self) {
+        let mut spec: Value = serde_json::from_str(self.theme.start).unwrap();
+        spec["nameServer"] = json!({"replicas": 1, "storage": {"size": "1Gi"}});
+        spec["broker"]["storage"] = json!({"size": "1Gi"});
+        if spec["broker"]["groups"].is_null() {
+            spec["broker"]["groups"] = json!(1 + usize::from(spec["mode"] == "2m-2s-sync"));
+        }
+        for _ in 0..self.dice.below(FIRST_FIELDS) {
+            spec = self.draw_spec(&spec, true);
+        }
+        self.log.push(format!("created with {spec}"));
+        self.apply_spec(spec);
+        for object in OBJECTS {
+            self.change_object(object);
+        }
+        if self.dice.below(2) == 0 {
+            self.deliver_secret().await;
+        }
+    }
+
+    fn change_object(&mut self, (plural, kind, name): (&str, &str, &str)) {
+        let there = self.fake.get(plural, name);
+        let is_new = there.is_none();
+        let is_late = |(_, late): &(&str, Value)| late["metadata"]["name"] == name;
+        if self.late.iter().any(is_late) || !is_new && plural == "rocketbackups" {
+            return;
+        }
+        let mut object = there.unwrap_or_else(|| {
+            json!({
+                "apiVersion": "rocketcluster.io/v1alpha1", "kind": kind, "spec": {"cluster": "demo"},
+                "metadata": {"name": name, "namespace": "shop", "uid": self.new_uid(), "generation": 0},
+                "status": operator_core::api::initial_status(),
+            })
+        });
+        for _ in 0..if is_new { FIRST_FIELDS } else { 1 } {
+            let (path, value) = draw(&mut self.dice, (plural, name), &[], is_new).unwrap();
+            set(&mut object["spec"], &path, value);
+        }
+        let generation = &mut object["metadata"]["generation"];
+        *generation = json!(generation.as_i64().unwrap() + 1);
+        self.log.push(format!("{kind} {name}: {}", object["spec"]));
+        self.model.note_object(&object);
+        self.fake.insert(plural, object);
+    }
+
+    fn new_uid(&self) -> String {
+        format!("uid-event-{}", self.log.len())
+    }
+
+    fn delete(&mut self, plural: &str, name: &str) {
+        self.log.push(format!("{plural}/{name} is deleted"));
+        self.note_deletion(plural, name);
+        let mut state = self.fake.state();
+        state.delete(plural, name);
+        if plural == "statefulsets" {
+            state.collect_garbage();
+        } else if plural == "persistentvolumeclaims" {
+            state.delete("pods", name.trim_start_matches("data-"));
+        }
+    }
+
+    pub(super) async fn deliver_secret(&mut self) {
+        static SECRET: tokio::sync::OnceCell<Value> = tokio::sync::OnceCell::const_new();
+        let make = async || {
+            // Its certificate must be valid from the start of every history.
+            let thread = std::thread::spawn(|| {
+                clock::start();
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build();
+                runtime.unwrap().block_on(tls_secret("mine"))
+            });
+            thread.join().unwrap()
+        };
+        self.fake
+            .insert("secrets", SECRET.get_or_init(make).await.clone());
+    }
+
+    pub(super) fn deliver_late_objects(&mut self) {
+        for (plural, object) in std::mem::take(&mut self.late) {
+            self.fake.insert(plural, object);
+        }
+    }
+
+    /// Consumers that are online read what they can. Returns whether there was anything.
+    pub(super) fn consume(&mut self) -> bool {
+        let unread = &mut self.fake.state().stores.unread;
+        let before = unread.len();
+        unread.retain(|_, unread| !unread.groups[0].online);
+        unread.len() < before
+    }
+
+    fn brokers(&self) -> Vec<String> {
+        let mut pods = self.fake.names("pods");
+        pods.retain(|pod| operator_core::names::group_of(pod).is_some());
+        pods
+    }
+
+    async fn happen(&mut self, event: HistoryEvent) -> Checked {
+        let brokers = self.brokers();
+        let (broker, object) = (self.pick(&brokers), self.pick(&OBJECTS).unwrap());
+        self.log.push(format!("{event:?}"));
+        match (event, broker) {
+            (ChangeCluster, _) => self.change_cluster(),
+            (ChangeObject, _) => self.change_object(object),
+            (DeleteObject, _) => self.delete(object.0, object.2),
+            (RecreateUser, _) => {
+                let user = OBJECTS[3];
+                self.delete(user.0, user.2);
+                self.change_object(user);
+            }
+            (DeleteAnything, _) => {
+                let mut all = Vec::from_iter(self.fake.state().objects.keys().cloned());
+                all.retain(|(plural, ..)| plural != "rocketclusters");
+                if let Some((plural, _, name)) = self.pick(&all) {
+                    self.delete(&plural, &name);
+                }
+            }
+            (DeleteService, Some(broker)) => self.delete("services", &broker),
+            (DeletePod, Some(broker)) => self.delete("pods", &broker),
+            (Evict, Some(broker)) => drop(self.fake.evict(&broker)),
+            (LoseNode, Some(broker)) => {
+                let mut pods = vec![broker.as_str(), "demo-namesrv-0"];
+                pods.truncate(1 + self.dice.below(2));
+                let claim = |pod: &str| {
+                    self.fake
+                        .get("persistentvolumeclaims", &format!("data-{pod}"))
+                };
+                pods.retain(|pod| claim(pod).is_some());
+                self.log.push(format!("with {pods:?}"));
+                self.fake.lose_node_of(&pods);
+            }
+            (Restore, _) => return self.restore().await,
+            (DeliverSecret, _) => self.deliver_secret().await,
+            (TakeNodePort, _) => self.fake.state().taken_ports.extend([30_003, 31_000]),
+            (Backlog, _) => self.add_backlog(),
+            (KillOperator, _) => {
+                let when = [CrashPoint::Before, CrashPoint::After][self.dice.below(2)];
+                self.fake.crash_after(1 + self.dice.below(6), when);
+            }
+            (UpgradeOperator, _) => self.upgrade_operator(),
+            (DeleteService | DeletePod | Evict | LoseNode, None) => {}
+        }
+        Ok(())
+    }
+
+    fn upgrade_operator(&mut self) {
+        self.version += 1;
+        self.restart_operator();
+    }
+
+    fn add_backlog(&mut self) {
+        let unread = protocol::body::UnreadMessages {
+            groups: vec![protocol::body::UnreadByGroup {
+                group: "billing".to_owned(),
+                messages: 48,
+                online: self.dice.below(2) == 0,
+            }],
+            ..Default::default()
+        };
+        for set in self.facts().writable {
+            self.fake.state().stores.unread.insert(set, unread.clone());
+        }
+    }
+
+    /// Topics and consumer groups arrive when the brokers run again.
+    async fn restore(&mut self) -> Checked {
+        const STEPS_TO_START: usize = 6;
+        self.fake.restore();
+        self.model.note_new_cluster();
+        for (plural, _, name) in &OBJECTS[..3] {
+            if let Some(object) = self.fake.get(plural, name) {
+                self.fake.remove(plural, name);
+                self.late.push((plural, object));
+            }
+        }
+        for _ in 0..self.dice.below(2) * STEPS_TO_START {
+            self.step(STEP_TIME).await?;
+        }
+        Ok(())
+    }
+
+    /// The cluster is deleted, and applied again with one change.
+    fn recreate_cluster(&mut self) -> Checked {
+        self.log
+            .push("the cluster is deleted and applied again".to_owned());
+        let (mut spec, secrets) = (self.spec(), self.secrets_in_use());
+        self.delete("rocketclusters", "demo");
+        self.fake.state().collect_garbage();
+        self.model.note_new_cluster();
+        self.check_secrets_outlive_volumes(&secrets)?;
+        set(&mut spec, "broker.storage.size", json!("3Gi"));
+        self.apply_spec(spec);
+        let uid = self.new_uid();
+        (self.fake).edit("rocketclusters", "demo", |o| {
+            o["metadata"]["uid"] = json!(uid)
+        });
+        Ok(())
+    }
+
+    /// Begins and ends with a cluster at rest.
+    pub(super) async fn round(&mut self) -> Checked {
+        match self.dice.below(8) {
+            0 | 1 => {
+                if self.theme.events.contains(&UpgradeOperator) {
+                    self.log.push(format!("{UpgradeOperator:?}"));
+                    self.upgrade_operator();
+                    self.check_update_policy().await?;
+                }
+                return self.check_forecast().await;
+            }
+            2 => self.recreate_cluster()?,
+            3 => {
+                let mut brokers = self.brokers();
+                let first = self.dice.below(brokers.len());
+                brokers.rotate_left(first);
+                self.check_drain(&brokers)?;
+            }
+            _ => {}
+        }
+        for _ in 0..EVENTS_PER_ROUND {
+            let among = if self.dice.below(4) == 0 {
+                ALL_EVENTS
+            } else {
+                self.theme.events
+            };
+            let event = self.pick(among).unwrap();
+            self.happen(event).await?;
+            for _ in 0..self.dice.below(4) {
+                self.step(STEP_TIME).await?;
+            }
+        }
+        self.come_to_rest().await
+    }
+
+    /// One step of Kubernetes, with load balancers, nodes and the retention of volumes.
+    pub(super) fn run_kubernetes(&mut self) -> Checked {
+        self.fake.state().collect_garbage();
+        for name in self.fake.names("statefulsets") {
+            let set = self.fake.get("statefulsets", &name).unwrap()["spec"].take();
+            if set["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete" {
+                self.delete_claims(&name, set["replicas"].as_i64().unwrap())?;
+            }
+        }
+        self.note_empty_groups();
+        self.fake.tick();
+        self.note_empty_groups();
+        for ((plural, ..), object) in &mut self.fake.state().objects {
+            if plural == "pods" && object["status"]["podIP"].is_string() {
+                object["status"]["hostIP"] = json!("192.0.2.1");
+            } else if plural == "services" && object["spec"]["type"] == "LoadBalancer" {
+                object["status"] = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}});
+            }
+        }
+        Ok(())
+    }
+}

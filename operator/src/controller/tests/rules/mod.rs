@@ -1,0 +1,208 @@
+//! Seeded histories of one cluster with its topics, groups, users and backups, in which the six
+//! rules of `docs/guarantees.md` are checked after every step.
+//!
+//! * [`generators`]: what users write into the objects.
+//! * [`events`]: what users, Kubernetes and accidents do.
+//! * [`oracle`]: the rules. They look at the simulated processes, and use no code of the plan.
+//! * [`remedies`]: what a person does who reads the status.
+//!
+//! `SIMULATION_SEEDS=from..to` selects other seeds.
+
+mod events;
+mod generators;
+mod oracle;
+mod remedies;
+
+use std::ops::Range;
+
+use self::events::{HistoryTheme, THEMES};
+use self::oracle::{HistoryModel, RuleViolation, SafetyRule};
+use super::*;
+use crate::controller::backups::{self, BackupReconcileContext};
+use crate::controller::topics::{self, MetadataReconcileContext};
+use crate::fixtures::clock;
+use crate::fixtures::metadata::FakeBrokers;
+
+/// One seed for each theme.
+const SEEDS: Range<u64> = 0..THEMES.len() as u64;
+/// Rounds of a history. After each, the cluster must come to rest.
+const ROUNDS: usize = 3;
+/// Events in a round, unless it has only one change.
+const EVENTS_PER_ROUND: usize = 6;
+const STEP_TIME: Duration = Duration::from_secs(10);
+/// The time of a step while everything waits.
+const IDLE_STEP_TIME: Duration = Duration::from_secs(110);
+/// Steps without a change, after which a person reads the status.
+const IDLE_STEPS: usize = 3;
+/// Steps without a change, after which the status must have named a remedy.
+const MAX_IDLE_STEPS: usize = 12;
+const MAX_STEPS_TO_REST: usize = 600;
+
+type Checked = Result<(), RuleViolation>;
+
+/// A simulated cluster with its operator, and what has happened to it.
+struct History {
+    fake: FakeKube,
+    context: Arc<ReconcileContext>,
+    /// The version of the operator.
+    version: u32,
+    dice: Rng,
+    theme: &'static HistoryTheme,
+    model: HistoryModel,
+    /// Restored objects that have not arrived yet, with their kinds.
+    late: Vec<(&'static str, Value)>,
+    /// For the report of a violation.
+    log: Vec<String>,
+}
+
+impl History {
+    fn new(seed: u64, operator: u32) -> Self {
+        let fake = FakeKube::default();
+        fake.state().needs_name_server = true;
+        Self {
+            context: version(&fake, &format!("v{operator}")),
+            fake,
+            version: operator,
+            dice: Rng::new(seed),
+            theme: &THEMES[usize::try_from(seed).unwrap() % THEMES.len()],
+            model: HistoryModel::default(),
+            late: Vec::new(),
+            log: Vec::new(),
+        }
+    }
+
+    fn cluster(&self) -> Value {
+        self.fake.get("rocketclusters", "demo").unwrap()
+    }
+
+    fn spec(&self) -> Value {
+        self.cluster()["spec"].take()
+    }
+
+    /// The condition of the cluster, if the operator has written it for the current spec.
+    fn condition(&self, kind: &str) -> Value {
+        let cluster = self.cluster();
+        let all = cluster["status"]["conditions"].as_array().into_iter();
+        let found = all.flatten().find(|c| {
+            c["type"] == kind && c["observedGeneration"] == cluster["metadata"]["generation"]
+        });
+        found.cloned().unwrap_or_default()
+    }
+
+    fn restart_operator(&mut self) {
+        self.context = version(&self.fake, &format!("v{}", self.version));
+    }
+
+    /// One reconcile of each controller, and one step of Kubernetes. Returns whether the operator
+    /// sees nothing left to do.
+    async fn step(&mut self, time: Duration) -> Result<bool, RuleViolation> {
+        let (before, first_write) = (self.facts(), self.fake.state().writes.len());
+        let result = reconcile_once(&self.fake, &self.context, "demo").await;
+        let writes = self.fake.state().writes.split_off(first_write);
+        let removals = writes.into_iter().filter(|w| !w.starts_with("PATCH"));
+        self.log
+            .extend(removals.map(|write| format!("    {write}")));
+        let after = self.facts();
+        self.check_cluster_step(&before, &after, result.is_ok())?;
+
+        let brokers = Arc::new(FakeBrokers(self.fake.clone()));
+        let shared = Arc::new(MetadataReconcileContext {
+            context: self.context.clone(),
+            brokers: brokers.clone(),
+        });
+        let cluster = Arc::new(serde_json::from_value(self.cluster()).unwrap());
+        let mut is_done = topics::reconcile(cluster, shared).await.is_ok();
+        self.check_metadata_step(&after)?;
+        if let Some(backup) = self.fake.get("rocketbackups", "nightly") {
+            let shared = Arc::new(BackupReconcileContext {
+                context: self.context.clone(),
+                agents: brokers,
+            });
+            let backup = Arc::new(serde_json::from_value(backup).unwrap());
+            is_done &= backups::reconcile(backup, shared).await.is_ok();
+        }
+
+        if std::mem::take(&mut self.fake.state().crashed) {
+            self.fake.state().crash = None;
+            self.restart_operator();
+        }
+        self.run_kubernetes()?;
+        clock::advance(time).await;
+        Ok(is_done && result.is_ok_and(|action| action == Action::requeue(RESYNC_INTERVAL)))
+    }
+
+    /// Runs until the cluster is as its spec says. A person applies the remedies that the status
+    /// names.
+    async fn come_to_rest(&mut self) -> Checked {
+        self.log.push("the cluster comes to rest".to_owned());
+        self.deliver_late_objects();
+        let mut idle = 0;
+        for _ in 0..MAX_STEPS_TO_REST {
+            let before = self.fake.state().progress();
+            let time = if idle > 1 { IDLE_STEP_TIME } else { STEP_TIME };
+            let is_done = self.step(time).await?;
+            let is_idle = self.fake.state().progress() == before;
+            idle = if is_idle { idle + 1 } else { 0 };
+            let spec = self.spec();
+            let is_stopped = spec["paused"] == true || spec["hibernated"] == true;
+            if is_idle && is_stopped {
+                self.edit_spec("paused", Value::Null);
+                self.edit_spec("hibernated", Value::Null);
+            } else if is_idle && is_done && self.condition("Degraded")["status"] == "False" {
+                self.fake.state().crash = None;
+                return self.check_rest();
+            } else if idle >= IDLE_STEPS && (self.consume() || self.apply_remedy().await) {
+                idle = 0;
+            } else if idle > MAX_IDLE_STEPS {
+                return SafetyRule::TrueStatus.broken("nothing goes on, and no remedy helps");
+            }
+        }
+        SafetyRule::Convergence.broken("the cluster does not come to rest")
+    }
+
+    async fn run(&mut self) -> Checked {
+        self.create_all().await;
+        self.come_to_rest().await?;
+        for _ in 0..ROUNDS {
+            self.round().await?;
+        }
+        // Whatever the policy is, the user now wants this version of the operator.
+        let version = format!("v{}", self.version);
+        self.fake.edit("rocketclusters", "demo", |cluster| {
+            cluster["metadata"]["annotations"] = json!({"rocketcluster.io/update-to": version});
+        });
+        self.come_to_rest().await?;
+        let mut fresh = Self::new(0, self.version);
+        fresh.deliver_secret().await;
+        fresh.apply_spec(self.spec());
+        fresh.come_to_rest().await?;
+        self.check_equal(&fresh)
+    }
+}
+
+/// What went wrong in the history of this seed, with its events.
+fn run_seed(seed: u64) -> Option<String> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        clock::start();
+        let mut history = History::new(seed, 1);
+        let RuleViolation { rule, what } = history.run().await.err()?;
+        let says =
+            ["Progressing", "Degraded"].map(|kind| history.condition(kind)["message"].take());
+        let (log, spec) = (history.log.join("\n"), history.spec());
+        Some(format!(
+            "seed {seed}: {rule:?}: {what}\n{log}\nspec: {spec}\nstatus: {says:?}"
+        ))
+    })
+}
+
+#[test]
+fn the_six_rules_hold_in_any_history() {
+    let seeds = std::env::var("SIMULATION_SEEDS").map_or(SEEDS, |text| {
+        let (from, to) = text.split_once("..").expect("SIMULATION_SEEDS=from..to");
+        from.parse().unwrap()..to.parse().unwrap()
+    });
+    let failures = Vec::from_iter(seeds.filter_map(run_seed));
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}

@@ -1,0 +1,672 @@
+//! The six rules, as comparisons of the simulated cluster before and after a step.
+
+use operator_core::build::config_hash;
+use operator_core::plan::forecast::forecast;
+use operator_core::plan::scaling::TopicSummary;
+use operator_core::security::PASSWORD;
+use operator_core::topics::{BrokerMetadataEntry, MetadataResourceKind};
+use operator_core::validate::size_bytes;
+
+use self::SafetyRule::*;
+use super::events::validated;
+use super::*;
+use crate::controller::secrets::contents;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SafetyRule {
+    Availability,
+    Security,
+    Data,
+    NoSurprise,
+    Convergence,
+    TrueStatus,
+}
+
+pub(super) struct RuleViolation {
+    pub(super) rule: SafetyRule,
+    pub(super) what: String,
+}
+
+impl SafetyRule {
+    pub(super) fn broken(self, what: impl Into<String>) -> Checked {
+        Err(RuleViolation {
+            rule: self,
+            what: what.into(),
+        })
+    }
+}
+
+/// A master must be gone for so many seconds before its group can be given up.
+const LOST_AFTER_SECONDS: i64 = 300;
+
+/// Each protection: the field that asks for it, its value, and what the pods then have.
+const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
+    ("/security/tls", None, "tls.server.authPeers=true"),
+    (
+        "/security/tls/mode",
+        Some("Enforcing"),
+        "tls.server.mode=enforcing",
+    ),
+    (
+        "/security/authentication",
+        None,
+        "INNER_CLIENT_AUTHENTICATION",
+    ),
+    (
+        "/security/authentication/mode",
+        Some("Enforcing"),
+        "AUTHORIZATION_ENABLED",
+    ),
+];
+
+/// What the users have asked for and allowed.
+#[derive(Default)]
+pub(super) struct HistoryModel {
+    /// The specs since the cluster was last at rest.
+    pub(super) specs: Vec<Value>,
+    /// Topics and consumer groups whose objects have had `whenDeleted: Delete` since then.
+    disposable: BTreeSet<String>,
+    /// Those of them whose objects a user has deleted.
+    may_be_deleted: BTreeSet<String>,
+    /// The passwords of deleted users.
+    revoked: BTreeSet<String>,
+    /// The uids of each group's claims.
+    volumes: BTreeMap<String, BTreeSet<String>>,
+    /// When each group last had a master, in seconds.
+    had_master: BTreeMap<String, i64>,
+    /// The pods that the operator has restarted.
+    restarted: BTreeSet<String>,
+    /// The uid of the user that was last seen ready.
+    ready_user: Value,
+}
+
+impl HistoryModel {
+    pub(super) fn note_object(&mut self, object: &Value) {
+        if object["spec"]["whenDeleted"] == "Delete" {
+            let name = object["metadata"]["name"].as_str().unwrap();
+            self.disposable.insert(name.to_owned());
+        }
+    }
+
+    /// The operator does not know what was deleted before the cluster got its uid.
+    pub(super) fn note_new_cluster(&mut self) {
+        self.revoked.clear();
+        self.volumes.clear();
+    }
+}
+
+struct PodFacts {
+    uid: String,
+    /// The StatefulSet would start something else, or somebody has asked for a restart.
+    has_reason_to_restart: bool,
+    /// It runs with a fixed role and should be elected, or the reverse.
+    changes_mode: bool,
+    is_read_only: bool,
+}
+
+/// The state of the simulated cluster.
+pub(super) struct ClusterFacts {
+    pods: BTreeMap<String, PodFacts>,
+    /// The topics of each broker group that exists, by StatefulSet.
+    topics: BTreeMap<String, BTreeMap<String, TopicSummary>>,
+    /// The groups that take sends.
+    pub(super) writable: BTreeSet<String>,
+    /// The groups whose volumes go with their StatefulSet.
+    drops_volumes: BTreeSet<String>,
+    has_name_server: bool,
+}
+
+impl ClusterFacts {
+    /// The groups to which clients can send messages of a topic.
+    fn route(&self, topic: &str) -> BTreeSet<&String> {
+        (self
+            .writable
+            .iter()
+            .filter(|set| self.has_queues(set, topic)))
+        .collect()
+    }
+
+    fn has_queues(&self, set: &str, topic: &str) -> bool {
+        let topic = self.topics.get(set).and_then(|topics| topics.get(topic));
+        topic.is_some_and(|topic| topic.write_queues > 0)
+    }
+
+    fn ordered_topics(&self) -> BTreeSet<&String> {
+        let all = self.topics.values().flatten();
+        all.filter(|(_, topic)| topic.ordered)
+            .map(|(name, _)| name)
+            .collect()
+    }
+}
+
+fn set_of(pod: &str) -> &str {
+    pod.rsplit_once('-').unwrap().0
+}
+
+fn names(list: &Value, name: &str) -> bool {
+    list.as_array()
+        .is_some_and(|list| list.contains(&json!(name)))
+}
+
+fn password(entry: &BrokerMetadataEntry) -> Option<&String> {
+    entry.as_user()?.info.password.as_ref()
+}
+
+impl History {
+    pub(super) fn facts(&self) -> ClusterFacts {
+        let state = self.fake.state();
+        let sets: BTreeMap<&String, &Value> = state.all_of("statefulsets").collect();
+        let files: BTreeMap<&String, &Value> = state.all_of("configmaps").collect();
+        let mut facts = ClusterFacts {
+            pods: BTreeMap::new(),
+            topics: BTreeMap::new(),
+            writable: BTreeSet::new(),
+            drops_volumes: BTreeSet::new(),
+            has_name_server: state.has_name_server(),
+        };
+        let mut groups: BTreeSet<String> = sets.keys().map(|set| (*set).clone()).collect();
+        for (name, pod) in state.all_of("pods") {
+            let (meta, set) = (&pod["metadata"], set_of(name).to_owned());
+            let Some(old) = meta["annotations"]["started-with"].as_str() else {
+                continue;
+            };
+            let new =
+                (files.get(&set)).and_then(|map| map["data"][format!("{name}.conf")].as_str());
+            let revision = sets.get(&set).map(|set| &set["status"]["updateRevision"]);
+            let elects = |file: &str| file.contains("enableControllerMode");
+            let own = PodFacts {
+                uid: meta["uid"].to_string(),
+                has_reason_to_restart: revision
+                    != Some(&meta["labels"]["controller-revision-hash"])
+                    || new.map(|new| config_hash(new.as_bytes()))
+                        != Some(config_hash(old.as_bytes()))
+                    || !meta["annotations"][REBUILD].is_null()
+                    || name.contains("-broker-") && !state.is_reachable(name),
+                changes_mode: new.is_some_and(|new| elects(new) != elects(old)),
+                is_read_only: state.is_read_only(name),
+            };
+            facts.pods.insert(name.clone(), own);
+            // A StatefulSet that is made again leaves its pods without an owner.
+            if meta["ownerReferences"] == json!([]) {
+                groups.insert(set);
+            }
+        }
+        for set in groups.into_iter().filter(|set| set.contains("-broker-")) {
+            if state.takes_sends(&set) {
+                facts.writable.insert(set.clone());
+            }
+            let policy = sets
+                .get(&set)
+                .map(|set| &set["spec"]["persistentVolumeClaimRetentionPolicy"]);
+            if policy.is_some_and(|policy| policy["whenDeleted"] == "Delete") {
+                facts.drops_volumes.insert(set.clone());
+            }
+            let topics = state.stores.tables.get(&set).map(|own| own.topics.clone());
+            facts.topics.insert(set, topics.unwrap_or_default());
+        }
+        facts
+    }
+
+    fn any_spec(&self, test: impl Fn(&Value) -> bool) -> bool {
+        self.model.specs.iter().any(test)
+    }
+
+    /// Whether the spec wants this group to take sends.
+    fn is_wanted_open(&self, set: &str) -> bool {
+        let broker = &self.spec()["broker"];
+        let group: i64 = set.rsplit_once('-').unwrap().1.parse().unwrap();
+        Some(group) < broker["groups"].as_i64() && !names(&broker["fenced"], &format!("{set}-0"))
+    }
+
+    pub(super) fn check_cluster_step(
+        &mut self,
+        before: &ClusterFacts,
+        after: &ClusterFacts,
+        has_succeeded: bool,
+    ) -> Checked {
+        for (name, pod) in &before.pods {
+            match after.pods.get(name) {
+                Some(now) if now.uid == pod.uid && (pod.is_read_only || !now.is_read_only) => {}
+                Some(_) => self.check_fence(name, before, after)?,
+                None => self.check_restart(name, before, after)?,
+            }
+        }
+        for set in before
+            .topics
+            .keys()
+            .filter(|set| !after.topics.contains_key(*set))
+        {
+            self.check_removal(set, before)?;
+        }
+        let violations = std::mem::take(&mut self.fake.state().violations);
+        if let Some(lost) = violations
+            .iter()
+            .find(|text| text.contains("loses its volume"))
+        {
+            return Data.broken(lost);
+        }
+        let ready = self.condition("Ready");
+        // A rolling restart keeps `Ready`, also where the mode interrupts sends for it.
+        if has_succeeded
+            && ready["status"] == "True"
+            && ready["reason"] != "Rolling"
+            && (before.writable.is_empty() || !before.has_name_server)
+        {
+            return TrueStatus.broken("the cluster is ready, and no send works");
+        }
+        self.check_new_queues(before, after)?;
+        self.check_protections()
+    }
+
+    /// A topic whose last queues this group had, and has no longer.
+    fn last_queues<'a>(
+        set: &str,
+        before: &'a ClusterFacts,
+        after: &ClusterFacts,
+    ) -> Vec<&'a String> {
+        let topics = before.topics.get(set).into_iter().flat_map(BTreeMap::keys);
+        topics
+            .filter(|topic| before.route(topic).iter().any(|own| *own == set))
+            .filter(|topic| after.route(topic).is_empty())
+            .collect()
+    }
+
+    fn check_other_way(&self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
+        let set = set_of(pod);
+        for topic in Self::last_queues(set, before, after) {
+            let mut others = after.topics.keys().filter(|other| *other != set);
+            if let Some(other) =
+                others.find(|o| after.has_queues(o, topic) && self.is_wanted_open(o))
+            {
+                let what =
+                    format!("{pod} takes the last queue of {topic} away before {other} serves");
+                return Availability.broken(what);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_restart(&mut self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
+        self.model.restarted.insert(pod.to_owned());
+        if !before.pods[pod].has_reason_to_restart {
+            return NoSurprise.broken(format!("{pod} is restarted for nothing"));
+        }
+        if before.pods[pod].changes_mode {
+            return Ok(());
+        }
+        if !before.has_name_server && !Self::last_queues(set_of(pod), before, after).is_empty() {
+            return Availability.broken(format!(
+                "{pod} serves, and is stopped without a name server"
+            ));
+        }
+        self.check_other_way(pod, before, after)
+    }
+
+    fn check_fence(&self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
+        if names(&self.spec()["broker"]["fenced"], pod) {
+            return self.check_other_way(pod, before, after);
+        }
+        let set = set_of(pod);
+        if let Some(topic) = Self::last_queues(set, before, after).first() {
+            return Availability.broken(format!("{set} is closed with the last queue of {topic}"));
+        }
+        let mut moved = before.ordered_topics().into_iter();
+        match moved.find(|topic| {
+            before.route(topic).iter().any(|own| *own == set) && !self.may_move(topic)
+        }) {
+            Some(topic) => NoSurprise.broken(format!("{set} is closed with keys of {topic}")),
+            None => Ok(()),
+        }
+    }
+
+    fn may_move(&self, topic: &str) -> bool {
+        self.any_spec(|spec| names(&spec["broker"]["rebalanceTopics"], topic))
+    }
+
+    fn check_new_queues(&self, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
+        for topic in before.ordered_topics() {
+            let mut old_groups = before.topics.iter();
+            let new = old_groups
+                .find(|(set, topics)| !topics.contains_key(topic) && after.has_queues(set, topic));
+            if let Some((set, _)) = new
+                && !self.may_move(topic)
+            {
+                return NoSurprise.broken(format!("keys of {topic} move to {set}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_removal(&mut self, set: &str, before: &ClusterFacts) -> Checked {
+        // A hibernated group has no pods while its StatefulSet is made again.
+        if self.is_wanted_open(set) || self.spec()["hibernated"] == true {
+            return Ok(());
+        }
+        let scale_in = &self.spec()["broker"]["scaleIn"];
+        let now = clock::simulated().unwrap().as_second();
+        let is_lost = names(
+            &scale_in["lostBrokerGroups"],
+            set.trim_start_matches("demo-"),
+        ) && (self.model.had_master.get(set))
+            .is_none_or(|at| now - at >= LOST_AFTER_SECONDS);
+        let unread = self.fake.state().stores.unread.remove(set);
+        if unread.is_some() && !is_lost && !names(&scale_in["ignoredConsumerGroups"], "billing") {
+            return Data.broken(format!("{set} is removed with unread messages"));
+        }
+        if before.drops_volumes.contains(set) {
+            self.delete_claims(set, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Kubernetes deletes claims because the operator has scaled or removed a StatefulSet.
+    pub(super) fn delete_claims(&mut self, set: &str, first: i64) -> Checked {
+        let of = if set.ends_with("-namesrv") {
+            "nameServer"
+        } else {
+            "broker"
+        };
+        let is_allowed = self.any_spec(|spec| spec[of]["storage"]["whenScaled"] == "Delete");
+        let is_stopped = first == 0 && self.fake.get("statefulsets", set).is_some();
+        let mut state = self.fake.state();
+        if state.claims_of(set).any(|(ordinal, _)| ordinal >= first) && (!is_allowed || is_stopped)
+        {
+            return Data.broken(format!("{set} loses volumes that the spec keeps"));
+        }
+        state.delete_claims(set, first);
+        Ok(())
+    }
+
+    /// A group that has none of its former volumes is empty.
+    pub(super) fn note_empty_groups(&mut self) {
+        let mut state = self.fake.state();
+        for set in (0..3).map(|group| format!("demo-broker-{group}")) {
+            let claims = state.claims_of(&set);
+            let now =
+                BTreeSet::from_iter(claims.map(|(_, claim)| claim["metadata"]["uid"].to_string()));
+            let before = self.model.volumes.insert(set.clone(), now.clone());
+            if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
+                state.empty_group(&set);
+            }
+            if state.master_of(&set).is_some() {
+                let now = clock::simulated().unwrap().as_second();
+                self.model.had_master.insert(set, now);
+            }
+        }
+    }
+
+    /// Every broker has the protections that all recent specs ask for.
+    fn check_protections(&self) -> Checked {
+        let state = self.fake.state();
+        for (field, value, mark) in PROTECTIONS {
+            let asks = |spec: &Value| {
+                spec.pointer(field)
+                    .is_some_and(|set| value.is_none_or(|value| set == value))
+            };
+            if !self.model.specs.iter().all(asks) {
+                continue;
+            }
+            for (name, pod) in state
+                .all_of("pods")
+                .filter(|(name, _)| name.contains("-broker-"))
+            {
+                let container = &pod["spec"]["containers"][0];
+                if !format!("{} {}", container["args"], container["env"]).contains(mark) {
+                    return Security.broken(format!("{name} runs without {field}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn note_deletion(&mut self, plural: &str, name: &str) {
+        let Some(object) = self.fake.get(plural, name) else {
+            return;
+        };
+        let notes = self
+            .fake
+            .get("configmaps", "demo-rocketmq-topics")
+            .unwrap_or_default();
+        if object == notes {
+            self.model.revoked.clear();
+        } else if plural == "rocketusers" && self.model.ready_user == object["metadata"]["uid"] {
+            let is_noted = notes["data"]["clusterUid"] == self.cluster()["metadata"]["uid"]
+                && notes["data"]["users"] != "";
+            let passwords = self.passwords_of(&object).into_iter().filter(|_| is_noted);
+            self.model.revoked.extend(passwords);
+        } else if plural.starts_with("rocket") && self.model.disposable.contains(name) {
+            self.model.may_be_deleted.insert(name.to_owned());
+        }
+    }
+
+    /// The passwords in the Secrets of a user.
+    fn passwords_of(&self, user: &Value) -> Vec<String> {
+        let state = self.fake.state();
+        let owner = |secret: &Value| secret["metadata"]["ownerReferences"][0]["uid"].clone();
+        (state.all_of("secrets"))
+            .filter(|(_, secret)| owner(secret) == user["metadata"]["uid"])
+            .filter_map(|(_, secret)| {
+                contents(&serde_json::from_value(secret.clone()).unwrap()).remove(PASSWORD)
+            })
+            .collect()
+    }
+
+    pub(super) fn check_metadata_step(&mut self, before: &ClusterFacts) -> Checked {
+        let (deleted, written) = {
+            let store = &mut self.fake.state().stores.metadata;
+            (
+                std::mem::take(&mut store.deleted),
+                std::mem::take(&mut store.written),
+            )
+        };
+        for (kind, name) in deleted {
+            if kind != MetadataResourceKind::User && !self.model.may_be_deleted.contains(&name) {
+                return Data.broken(format!("the {} {name} is deleted unasked", kind.noun()));
+            }
+        }
+        if written
+            .iter()
+            .filter_map(password)
+            .any(|p| self.model.revoked.contains(p))
+        {
+            return Security.broken("a revoked password is given to a broker");
+        }
+        let user = self.fake.get("rocketusers", "app").unwrap_or_default();
+        let is_ready = user["status"]["conditions"][0]["status"] == "True";
+        if is_ready && self.model.ready_user != user["metadata"]["uid"] {
+            self.model.ready_user = user["metadata"]["uid"].clone();
+            if self.passwords_of(&user).is_empty() {
+                return TrueStatus.broken("a user is ready without a Secret");
+            }
+        }
+        self.check_new_queues(before, &self.facts())
+    }
+
+    /// The rules for a cluster in which nothing is left to do.
+    pub(super) fn check_rest(&mut self) -> Checked {
+        let (spec, facts) = (self.spec(), self.facts());
+        if let Some((pod, _)) = facts.pods.iter().find(|(_, pod)| pod.has_reason_to_restart) {
+            return Convergence.broken(format!("{pod} stays as it should not be"));
+        }
+        let mut closed = facts
+            .topics
+            .keys()
+            .filter(|set| !facts.writable.contains(*set));
+        if let Some(set) = closed.find(|set| self.is_wanted_open(set)) {
+            return Convergence.broken(format!("{set} takes no sends"));
+        }
+        for pod in facts.pods.keys() {
+            let of = if pod.contains("-broker-") {
+                "broker"
+            } else {
+                "nameServer"
+            };
+            let claim = self
+                .fake
+                .get("persistentvolumeclaims", &format!("data-{pod}"))
+                .unwrap();
+            let size = |text: &Value| text.as_str().and_then(size_bytes);
+            if size(&claim["status"]["capacity"]["storage"]) < size(&spec[of]["storage"]["size"]) {
+                return Convergence.broken(format!("the volume of {pod} stays small"));
+            }
+        }
+        let state = self.fake.state();
+        for ((set, _), table) in &state.stores.metadata.tables {
+            if spec["security"]["authentication"].is_object()
+                && facts.topics.contains_key(set)
+                && table
+                    .values()
+                    .filter_map(password)
+                    .any(|p| self.model.revoked.contains(p))
+            {
+                return Security.broken(format!("{set} accepts a revoked password"));
+            }
+        }
+        for plural in ["rockettopics", "rocketconsumergroups"] {
+            for (name, object) in state.all_of(plural) {
+                if object["status"]["conditions"][0]["status"] != "True"
+                    && object["status"]["conditions"][1]["type"] != "Stalled"
+                {
+                    return Convergence.broken(format!("{name} has {}", object["status"]));
+                }
+                self.model.may_be_deleted.remove(name);
+                self.model.disposable.remove(name);
+                self.model.note_object(object);
+            }
+        }
+        self.model.specs = vec![spec];
+        Ok(())
+    }
+
+    /// The Secrets that the brokers' pods refer to.
+    pub(super) fn secrets_in_use(&self) -> Vec<String> {
+        let pod = self
+            .fake
+            .get("pods", "demo-broker-0-0")
+            .unwrap()
+            .to_string();
+        let mut secrets = self.fake.names("secrets");
+        secrets.retain(|name| pod.contains(&format!("\"{name}\"")));
+        secrets
+    }
+
+    pub(super) fn check_secrets_outlive_volumes(&self, secrets: &[String]) -> Checked {
+        let volume = self
+            .fake
+            .get("persistentvolumeclaims", "data-demo-broker-0-0");
+        match secrets
+            .iter()
+            .find(|name| self.fake.get("secrets", name).is_none())
+        {
+            Some(name) if volume.is_some() => {
+                Convergence.broken(format!("{name} goes before the volumes"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// All nodes are drained at once, and Kubernetes evicts the brokers that the budgets allow.
+    pub(super) fn check_drain(&mut self, brokers: &[String]) -> Checked {
+        let (before, broker) = (self.facts(), self.spec()["broker"].take());
+        let evicted = Vec::from_iter(brokers.iter().filter(|pod| self.fake.evict(pod)));
+        self.log.push(format!("drains evict {evicted:?}"));
+        let has_defaults = broker["disruptionBudget"].is_null() && broker["fenced"].is_null();
+        if has_defaults && before.writable.len() > 1 && self.facts().writable.is_empty() {
+            return Availability.broken("drains stop all groups");
+        }
+        Ok(())
+    }
+
+    /// After an upgrade of the operator.
+    pub(super) async fn check_update_policy(&mut self) -> Checked {
+        self.model.restarted.clear();
+        self.come_to_rest().await?;
+        if self.spec()["updates"]["policy"] == "Manual" && !self.model.restarted.is_empty() {
+            return NoSurprise.broken("an update begins against the policy");
+        }
+        Ok(())
+    }
+
+    /// One change of a cluster at rest does what `kubectl rocket plan` says.
+    pub(super) async fn check_forecast(&mut self) -> Checked {
+        let (old, before) = (self.spec(), self.facts());
+        let live = Vec::from_iter(
+            (self.fake.state().all_of("statefulsets"))
+                .map(|(_, set)| serde_json::from_value::<StatefulSet>(set.clone()).unwrap()),
+        );
+        // The forecast knows neither the topics on kept volumes, nor those that lost ones had.
+        let has_kept_volumes =
+            (self.fake.state().stores.tables.keys()).any(|set| !before.topics.contains_key(set));
+        let placement = |topic: &String| {
+            let has = Vec::from_iter(
+                before
+                    .topics
+                    .keys()
+                    .map(|set| before.has_queues(set, topic)),
+            );
+            let groups = has.iter().filter(|has| **has).count();
+            (groups > 0 && !has[..groups].contains(&false) && !has_kept_volumes)
+                .then(|| (topic.clone(), i32::try_from(groups).unwrap()))
+        };
+        let ordered =
+            BTreeMap::from_iter(before.ordered_topics().into_iter().filter_map(placement));
+        let was_pending = self.condition("UpdatePending")["status"] == "True";
+        self.model.restarted.clear();
+        self.change_cluster();
+        let asked = self.spec();
+        self.come_to_rest().await?;
+        let (new, after) = (self.spec(), self.facts());
+        if asked["image"] != new["image"] || was_pending && old["updates"] != new["updates"] {
+            return Ok(());
+        }
+        let [old, new] = [old, new].map(|spec| validated(&spec, self.version).unwrap());
+        let expected = forecast(&old, &new, &live, &ordered);
+        let stays = |pod: &&String| before.pods.contains_key(*pod) && after.pods.contains_key(*pod);
+        let restarted = Vec::from_iter(self.model.restarted.iter().filter(stays));
+        let moved = Vec::from_iter(
+            ordered
+                .keys()
+                .filter(|topic| before.route(topic) != after.route(topic)),
+        );
+        if !restarted.iter().copied().eq(expected.restarts.keys())
+            || !moved.iter().copied().eq(&expected.key_moves)
+        {
+            return NoSurprise.broken(format!(
+                "{restarted:?} restart and {moved:?} move, not {expected:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The cluster is as one that was created with its last spec.
+    pub(super) fn check_equal(&self, fresh: &Self) -> Checked {
+        let essence = |history: &Self| {
+            let mut all = BTreeMap::new();
+            for (name, object) in history.fake.normalized_objects() {
+                let is_own = object["metadata"]["labels"][LABEL_MANAGED_BY] == MANAGED_BY;
+                if is_own && !name.starts_with("secrets/") {
+                    all.insert(
+                        name,
+                        json!([object["metadata"]["labels"], object["spec"], object["data"]]),
+                    );
+                }
+            }
+            for pod in history.facts().pods.into_keys() {
+                let mut values = history.fake.state().values[&pod].clone();
+                // Running members learn of each other from their leader.
+                values.remove("dLegerPeers");
+                all.insert(pod, json!(values));
+            }
+            all
+        };
+        let (own, expected) = (essence(self), essence(fresh));
+        let mut names = own.keys().chain(expected.keys());
+        match names.find(|name| own.get(*name) != expected.get(*name)) {
+            Some(name) => {
+                let [own, expected] = [&own, &expected].map(|all| json!(all.get(name)));
+                Convergence.broken(format!("{name} is\n{own}, not\n{expected}"))
+            }
+            None => Ok(()),
+        }
+    }
+}

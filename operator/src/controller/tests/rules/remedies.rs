@@ -1,0 +1,62 @@
+//! What a person does who reads the condition `Degraded`, and knows nothing else.
+
+use super::*;
+
+/// The text between two others.
+fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
+    Some(text.split_once(before)?.1.split_once(after)?.0)
+}
+
+impl History {
+    /// Returns whether the status names a remedy that changes anything.
+    pub(super) async fn apply_remedy(&mut self) -> bool {
+        let degraded = self.condition("Degraded");
+        let message = degraded["message"].as_str().unwrap_or_default();
+        let world = |fake: &FakeKube| {
+            let state = fake.state();
+            (state.progress(), state.taken_ports.len())
+        };
+        let before = world(&self.fake);
+        if let Some(command) = between(message, "`kubectl annotate pod ", " --overwrite`") {
+            let (pods, annotation) = command.rsplit_once(' ').unwrap();
+            let (name, value) = annotation.split_once('=').unwrap();
+            for pod in pods.split(' ') {
+                annotate(&self.fake, pod, name, value);
+            }
+        } else if message.contains("the Secret mine cannot be used: it does not exist") {
+            self.deliver_secret().await;
+        } else if message.contains("spec.image") && self.spec()["image"]["tag"] == "bad" {
+            self.edit_spec("image.tag", Value::Null);
+        } else if message.contains("free the port") {
+            self.fake.state().taken_ports.clear();
+        } else if message.contains("take a broker out of spec.broker.fenced") {
+            self.edit_spec("broker.fenced", Value::Null);
+        } else if let Some(topics) = between(message, "compacted topics (", ")") {
+            self.add_names("rebalanceTopics", topics.split("; "));
+        } else if let Some(group) = between(message, "consumer group ", " is offline") {
+            self.add_names("scaleIn.ignoredConsumerGroups", [group]);
+        }
+        let helps = before != world(&self.fake);
+        if helps {
+            self.log.push(format!("the remedy of: {message}"));
+        }
+        helps
+    }
+
+    /// Adds to a list below `spec.broker`.
+    fn add_names<'a>(&mut self, path: &str, names: impl IntoIterator<Item = &'a str>) {
+        let pointer = format!("/broker/{}", path.replace('.', "/"));
+        let old = self
+            .spec()
+            .pointer(&pointer)
+            .and_then(Value::as_array)
+            .cloned();
+        let mut all = old.unwrap_or_default();
+        for name in names.into_iter().map(Value::from) {
+            if !all.contains(&name) {
+                all.push(name);
+            }
+        }
+        self.edit_spec(&format!("broker.{path}"), Value::Array(all));
+    }
+}
