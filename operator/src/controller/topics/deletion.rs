@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Patch, PatchParams};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::runtime::events::EventType;
 use kube::{Resource, ResourceExt};
 use operator_core::api::RocketCluster;
@@ -42,6 +42,24 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         !listed.some_unreadable && !claimed.contains(accounts::split(&planned.name).0)
     });
     Ok(deletions)
+}
+
+/// Whether a broker group that was removed still has volumes.
+pub(super) async fn has_kept_volumes(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+) -> Result<bool, Error> {
+    let api = api::<PersistentVolumeClaim>(context, cluster.namespace().as_deref());
+    let of_cluster = format!("{LABEL_CLUSTER}={}", cluster.name_any());
+    let claims = api
+        .list_metadata(&ListParams::default().labels(&of_cluster))
+        .await;
+    let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
+    let brokers = cluster.status.iter().flat_map(|status| &status.brokers);
+    let last = brokers
+        .filter_map(|broker| names::group_of(&broker.pod))
+        .max();
+    Ok((claims.items.iter()).any(|claim| names::group_of(&claim.name_any()) > last))
 }
 
 /// Deletes what lost its object: in the brokers first, because a broker that still has a topic

@@ -208,7 +208,7 @@ impl<'a> MetadataPass<'a> {
         }
         topics::pin_ordered_topics(&mut brokers, &cluster.spec.broker.rebalance_topics);
 
-        let plan = topics::plan(kind, &declared, &brokers, &noted);
+        let mut plan = topics::plan(kind, &declared, &brokers, &noted);
         notes.names_mut(kind).extend(plan.notes);
         notes.write(context, cluster).await?;
         let failures = apply_changes(
@@ -221,12 +221,20 @@ impl<'a> MetadataPass<'a> {
         .await;
         let mut pending: BTreeSet<String> = failures.keys().map(|(_, name)| name.clone()).collect();
 
+        // A group that is added again would bring a deleted user back.
+        let keeps_notes = kind == MetadataResourceKind::User
+            && !plan.deletions.is_empty()
+            && deletion::has_kept_volumes(context, cluster).await?;
+        plan.deletions
+            .retain(|planned| !keeps_notes || !planned.brokers.is_empty());
         pending.extend(plan.deletions.iter().map(|planned| planned.name.clone()));
         for planned in deletion::confirmed::<K>(context, key, &declared, plan.deletions).await? {
             let name = &planned.name;
             match deletion::delete(shared, cluster, kind, &planned, masters).await {
                 Ok(()) => {
-                    notes.names_mut(kind).remove(name);
+                    if !keeps_notes {
+                        notes.names_mut(kind).remove(name);
+                    }
                     pending.remove(name);
                 }
                 Err(why) => tracing::info!(key.namespace, name, %why, "not deleted yet"),

@@ -239,6 +239,30 @@ fn ready(fake: &FakeKube, plural: &str, name: &str) -> String {
 }
 
 #[tokio::test]
+async fn a_deleted_user_does_not_return_with_a_group() {
+    let (fake, memory, shared) = setup();
+    with_users(&fake, &shared).await;
+    apply(&fake, "rocketusers", "app", json!({"cluster": "demo"}));
+    reconcile_once(&fake, &shared).await.unwrap();
+    let labels = json!({"rocketcluster.io/cluster": "demo"});
+    let claim = json!({"metadata": {"name": "data-demo-broker-1-0", "labels": labels}});
+    fake.insert("persistentvolumeclaims", claim);
+    let mut removed = Value::Null;
+    fake.edit("rocketclusters", "demo", |o| {
+        removed = o["status"]["brokers"].as_array_mut().unwrap().remove(1);
+    });
+    fake.remove("rocketusers", "app");
+    reconcile_once(&fake, &shared).await.unwrap();
+    let has_user = |broker: &str| memory.has(broker).contains(&"app=null".to_owned());
+    assert!(!has_user("a") && has_user("b"));
+    fake.edit("rocketclusters", "demo", |o| {
+        o["status"]["brokers"].as_array_mut().unwrap().push(removed);
+    });
+    reconcile_once(&fake, &shared).await.unwrap();
+    assert!(!has_user("b"));
+}
+
+#[tokio::test]
 async fn a_topic_comes_to_all_groups_and_is_put_back() {
     let (fake, memory, shared) = setup();
     memory.set("a", "other", 3);

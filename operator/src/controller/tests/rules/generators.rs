@@ -42,6 +42,7 @@ const CLUSTER: FieldGenerators = &[
     ("security.tls.mode", r#"["Permissive", "Enforcing"]"#),
     ("security.tls.secretName", r#"[null, "mine"]"#),
     ("security.tls.requireClientCertificates", "[true, false]"),
+    ("security.tls.caRenewal", r#"[null, {"generation": 2, "overlapSeconds": 60}]"#),
     ("console", r#"[null, {}, {"allowChanges": true, "signIn": true}, {"proxy": {"userHeader": "X-User", "addresses": ["10.0.0.0/8"]}}]"#),
     ("console.ingress", r#"[null, {"host": "mq.example.org", "path": "/mq", "className": "nginx", "tlsSecretName": "web", "annotations": {"a": "b"}}]"#),
     ("console.resources", r#"[null, {"limits": {"memory": "1Gi"}}]"#),
@@ -57,7 +58,8 @@ const CLUSTER: FieldGenerators = &[
     ("broker.scaleIn.lostBrokerGroups", r#"[null, ["broker-1", "broker-2"]]"#),
     ("broker.config", r#"[null, {"flushDiskType": "SYNC_FLUSH"}, {"fileReservedTime": 48}]"#),
     ("broker.backup", r#"[null, {"to": "s3://backups/mq"},
-        {"to": "s3://backups/mq", "every": "5m", "keep": "7d", "secretName": "s3", "resources": {"limits": {"memory": "1Gi"}}}]"#),
+        {"to": "s3://backups/mq", "every": "5m", "keep": "7d", "secretName": "s3", "resources": {"limits": {"memory": "1Gi"}}},
+        {"to": "s3://backups/mq", "restoreWhenEmpty": true, "drill": {"every": "1h", "volumeSize": "1Gi", "storageClassName": "fast"}}]"#),
     ("broker.restore", r#"[{"from": "s3://backups/mq", "backup": "nightly"},
         {"from": "s3://backups/mq", "cluster": "old", "namespace": "other", "at": "2026-01-01T00:00:00Z", "secretName": "s3"}]"#),
     ("*.storage.size", r#"["2Gi", "3Gi"]"#),
@@ -128,6 +130,8 @@ const USER: FieldGenerators = &[
     ("superUser", "[true, false]"),
     ("quota", QUOTAS),
     ("secretName", r#"[null, "NAME-login"]"#),
+    ("passwordRenewal", r#"[null, {"generation": 2, "overlapSeconds": 60}]"#),
+    ("clientCertificate", "[true, false]"),
 ];
 
 const BACKUP: FieldGenerators = &[("cluster", r#"["demo"]"#), ("keep", r#"[null, "5m"]"#)];

@@ -429,6 +429,10 @@ impl History {
             .unwrap_or_default();
         if object == notes {
             self.model.revoked.clear();
+        } else if plural == "secrets" {
+            // The operator misses a Secret only when it reads it again.
+            let user = self.fake.get("rocketusers", "app").unwrap_or_default();
+            self.model.ready_user = user["metadata"]["uid"].clone();
         } else if plural == "rocketusers" && self.model.ready_user == object["metadata"]["uid"] {
             let is_noted = notes["data"]["clusterUid"] == self.cluster()["metadata"]["uid"]
                 && notes["data"]["users"] != "";
