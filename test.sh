@@ -131,7 +131,9 @@ for stage in "${stages[@]}"; do
       step "build of the tests" cargo test --workspace --locked --no-run
       # Most tests wait for something most of the time. Those that need a core take turns.
       step "unit and integration" env RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))}" cargo test --workspace --locked --no-fail-fast ;;
-    seeds) step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history ;;
+    seeds)
+      step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history
+      step "more histories of the operator" env SIMULATION_SEEDS=7..42 cargo test --workspace --locked --lib the_six_rules ;;
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;

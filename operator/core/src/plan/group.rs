@@ -44,6 +44,8 @@ pub struct ObservedBrokerGroup {
     pub brokers: Vec<ObservedReplica>,
     /// The broker that accepts sends.
     pub master: Option<String>,
+    /// The master acknowledges no sends, because no slave is in sync.
+    pub lacks_copies: bool,
     /// The end of the part of the log that consumers can read, on the master.
     pub commit_offset: Option<i64>,
     /// The report of the leader, in a dledger group.
@@ -131,11 +133,12 @@ impl ObservedBrokerGroup {
         self.brokers.iter().find(|b| b.ordinal == ordinal)
     }
 
-    /// Whether it has a master that clients find and that is not read-only.
+    /// Whether it has a master that clients find and that acknowledges sends.
     pub fn takes_messages(&self, observed: &ObservedCluster) -> bool {
         let master = self.master.as_ref().and_then(|pod| observed.pod(pod));
         let report = master.and_then(|pod| pod.server.as_ref());
-        report.is_some_and(|s| s.registered && allows_writes(s.values.get(PERMISSION)))
+        !self.lacks_copies
+            && report.is_some_and(|s| s.registered && allows_writes(s.values.get(PERMISSION)))
     }
 
     /// The pod of the first of these ordinals that is not known to have caught up.
@@ -195,6 +198,9 @@ impl ObservedBrokerGroup {
         if let ReplicationStatus::Master { end, .. } = master {
             self.commit_offset = Some(end);
         }
+        self.lacks_copies = cluster.mode == ClusterMode::MasterSlaveSync
+            && self.brokers.len() > 1
+            && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
         let serves = |pod: &&ObservedPod| {
             pod.ready && pod.server.as_ref().is_some_and(|server| server.registered)
         };
@@ -260,6 +266,7 @@ impl ObservedBrokerGroup {
             self.brokers.push(broker);
         }
         self.commit_offset = master.and_then(|master| master.report.end.try_into().ok());
+        self.lacks_copies = master.is_some_and(|master| master.refuses_sends);
         self.failover = Some(ObservedFailoverGroup {
             state: state.cloned(),
             pods: ids,

@@ -150,6 +150,21 @@ async fn secrets_stay_as_long_as_volumes_and_kept_volumes_grow() {
 }
 
 #[tokio::test]
+async fn a_change_that_restarts_no_pod_brings_no_update_along() {
+    let spec = |mode: &str, tag: Option<&str>| json!({"mode": mode, "updates": {"policy": "Manual"}, "image": {"tag": tag}, "broker": {"groups": 1}});
+    let (fake, _) = running(spec("multi-master", None)).await;
+    let context = version(&fake, "2");
+    converge(&fake, &context, "demo").await;
+    fake.user_applies("demo", spec("2m-2s-async", None));
+    converge(&fake, &context, "demo").await;
+    assert_eq!(restarts(&fake), [""; 0]);
+    // The user asks for what the new version would choose anyway.
+    fake.user_applies("demo", spec("2m-2s-async", Some("2")));
+    converge(&fake, &context, "demo").await;
+    assert_eq!(tags(&fake), ["2"; 4]);
+}
+
+#[tokio::test]
 async fn a_cluster_whose_masters_are_all_fenced_is_not_ready() {
     let (fake, context) = running(multi_master()).await;
     let mut spec = multi_master();

@@ -14,7 +14,7 @@ use crate::fixtures::FakeKubeState;
 use crate::fixtures::chaos::ChaosState;
 
 /// Runs without `RUNS`, as many as take a few seconds without optimisation. CI makes thousands.
-const RUNS: u64 = 25;
+const RUNS: u64 = 10;
 /// Reconciles of a run that are disturbed.
 const DISTURBED: usize = 20;
 

@@ -48,9 +48,9 @@ pub(super) struct HistoryTheme {
 #[rustfmt::skip]
 pub(super) const THEMES: &[HistoryTheme] = &[
     HistoryTheme {
-        start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,
-        fields: &["broker.groups", "broker.groups", "broker.fenced", "broker.rebalanceTopics", "broker.scaleIn.lostBrokerGroups"],
-        events: &[ChangeCluster, ChangeCluster, ChangeCluster, Backlog, DeletePod, DeletePod],
+        start: r#"{"mode": "multi-master", "broker": {"groups": 2, "fenced": ["demo-broker-0-0"]}}"#,
+        fields: &["broker.groups", "broker.groups", "broker.fenced", "broker.rebalanceTopics"],
+        events: &[ChangeCluster, ChangeCluster, ChangeCluster, ChangeObject, DeletePod],
     },
     HistoryTheme {
         start: r#"{"mode": "multi-master", "security": {"authentication": {}, "tls": {"mode": "Enforcing"}}}"#,
@@ -64,7 +64,7 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
     HistoryTheme {
         start: r#"{"mode": "2m-2s-async", "updates": {"policy": "Manual"}}"#,
-        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "access"],
+        fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "access", "updates.skipImageCheck"],
         events: &[ChangeCluster, ChangeCluster, UpgradeOperator, KillOperator, TakeNodePort, Evict],
     },
     HistoryTheme {
@@ -76,6 +76,12 @@ pub(super) const THEMES: &[HistoryTheme] = &[
         start: r#"{"mode": "dledger"}"#,
         fields: &["broker.replicasPerGroup", "broker.fenced", "broker.config", "broker.groups"],
         events: ALL_EVENTS,
+    },
+    HistoryTheme {
+        start: r#"{"mode": "multi-master", "broker": {"groups": 3, "rebalanceTopics": ["orders", "audit"],
+            "scaleIn": {"lostBrokerGroups": ["broker-1", "broker-2"]}}}"#,
+        fields: &["broker.groups"],
+        events: &[ChangeCluster, ChangeCluster, Backlog, Backlog, DeletePod, DeletePod],
     },
 ];
 
@@ -374,7 +380,7 @@ impl History {
 
     /// Begins and ends with a cluster at rest.
     pub(super) async fn round(&mut self) -> Checked {
-        match self.dice.below(8) {
+        match self.dice.below(6) {
             0 | 1 => {
                 if self.theme.events.contains(&UpgradeOperator) {
                     self.log.push(format!("{UpgradeOperator:?}"));

@@ -97,7 +97,7 @@ impl HistoryModel {
 
 struct PodFacts {
     uid: String,
-    /// The StatefulSet would start something else, or somebody has asked for a restart.
+    /// The StatefulSet would start something else, it fails, or somebody has asked for a restart.
     has_reason_to_restart: bool,
     /// It runs with a fixed role and should be elected, or the reverse.
     changes_mode: bool,
@@ -181,6 +181,7 @@ impl History {
                     || new.map(|new| config_hash(new.as_bytes()))
                         != Some(config_hash(old.as_bytes()))
                     || !meta["annotations"][REBUILD].is_null()
+                    || pod["status"]["containerStatuses"][0]["state"]["waiting"].is_object()
                     || name.contains("-broker-") && !state.is_reachable(name),
                 changes_mode: new.is_some_and(|new| elects(new) != elects(old)),
                 is_read_only: state.is_read_only(name),
@@ -620,7 +621,7 @@ impl History {
         let asked = self.spec();
         self.come_to_rest().await?;
         let (new, after) = (self.spec(), self.facts());
-        if asked["image"] != new["image"] || was_pending && old["updates"] != new["updates"] {
+        if remedies::mistake(&asked).is_some() || was_pending && old["updates"] != new["updates"] {
             return Ok(());
         }
         let [old, new] = [old, new].map(|spec| validated(&spec, self.version).unwrap());

@@ -7,6 +7,19 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
     Some(text.split_once(before)?.1.split_once(after)?.0)
 }
 
+/// The field of a spec with which servers cannot run.
+pub(super) fn mistake(spec: &Value) -> Option<&'static str> {
+    if ["bad", "crashes"]
+        .iter()
+        .any(|tag| spec["image"]["tag"] == *tag)
+    {
+        return Some("image.tag");
+    }
+    spec["broker"]["config"]
+        .get("endsTheStart")
+        .map(|_| "broker.config")
+}
+
 impl History {
     /// Returns whether the status names a remedy that changes anything.
     pub(super) async fn apply_remedy(&mut self) -> bool {
@@ -25,8 +38,16 @@ impl History {
             }
         } else if message.contains("the Secret mine cannot be used: it does not exist") {
             self.deliver_secret().await;
-        } else if message.contains("spec.image") && self.spec()["image"]["tag"] == "bad" {
-            self.edit_spec("image.tag", Value::Null);
+        } else if let Some(mistake) = mistake(&self.spec())
+            && [
+                "spec.image",
+                "correct the spec",
+                "CrashLoopBackOff: it ends",
+            ]
+            .iter()
+            .any(|text| message.contains(text))
+        {
+            self.edit_spec(mistake, Value::Null);
         } else if message.contains("free the port") {
             self.fake.state().taken_ports.clear();
         } else if message.contains("take a broker out of spec.broker.fenced") {
