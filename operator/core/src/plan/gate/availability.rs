@@ -2,7 +2,7 @@
 //! other way.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
-use crate::api::ClusterMode;
+use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{PERMISSION, allows_writes};
 use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
@@ -114,8 +114,12 @@ impl SafetyGate<'_> {
 
     pub(super) fn fence_keeps_queues(&self, pod: &str) -> Result<(), StepBlocker> {
         let group = names::group_of(pod).and_then(|group| self.group(group));
+        // While no name server answers, clients keep their routes and no slave is ready.
         let is_serving = |group: &&ObservedBrokerGroup| {
-            group.master.as_deref() == Some(pod) && group.takes_messages(self.observed)
+            let mut own = group.brokers.iter().filter(|broker| broker.pod == pod);
+            let leads =
+                own.any(|b| b.role == Some(BrokerStatusRole::Master) && b.in_sync == Some(true));
+            leads || group.master.as_deref() == Some(pod)
         };
         let Some(group) = group.filter(is_serving) else {
             return Ok(());

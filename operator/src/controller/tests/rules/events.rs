@@ -422,12 +422,25 @@ impl History {
                 self.delete_claims(&name, set["replicas"].as_i64().unwrap())?;
             }
         }
+        // A container that ends reads its file again at the next start.
+        let ends = |file: Option<&str>| file.is_none_or(|file| file.contains("endsTheStart="));
+        for name in self.fake.names("pods") {
+            let pod = self.fake.get("pods", &name).unwrap();
+            let started_with = pod["metadata"]["annotations"]["started-with"].as_str();
+            if ends(started_with) && !ends(self.file_of(&name).as_deref()) {
+                self.fake.state().delete("pods", &name);
+            }
+        }
         self.note_empty_groups();
         self.fake.tick();
         self.note_empty_groups();
         for ((plural, ..), object) in &mut self.fake.state().objects {
             if plural == "pods" && object["status"]["podIP"].is_string() {
                 object["status"]["hostIP"] = json!("192.0.2.1");
+            } else if plural == "persistentvolumeclaims" {
+                // Also a volume that no pod uses grows.
+                let size = object["spec"]["resources"]["requests"].clone();
+                object["status"]["capacity"] = size;
             } else if plural == "services" && object["spec"]["type"] == "LoadBalancer" {
                 object["status"] = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}});
             }

@@ -72,7 +72,7 @@ impl History {
     }
 
     fn cluster(&self) -> Value {
-        self.fake.get("rocketclusters", "demo").unwrap()
+        self.fake.get("rocketclusters", "demo").unwrap_or_default()
     }
 
     fn spec(&self) -> Value {

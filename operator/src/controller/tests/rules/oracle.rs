@@ -97,7 +97,9 @@ impl HistoryModel {
 
 struct PodFacts {
     uid: String,
-    /// The StatefulSet would start something else, it fails, or somebody has asked for a restart.
+    /// The file with which it has started.
+    file: String,
+    /// Its template is outdated, it fails, or somebody has asked for a restart.
     has_reason_to_restart: bool,
     /// It runs with a fixed role and should be elected, or the reverse.
     changes_mode: bool,
@@ -176,10 +178,9 @@ impl History {
             let elects = |file: &str| file.contains("enableControllerMode");
             let own = PodFacts {
                 uid: meta["uid"].to_string(),
+                file: old.to_owned(),
                 has_reason_to_restart: revision
                     != Some(&meta["labels"]["controller-revision-hash"])
-                    || new.map(|new| config_hash(new.as_bytes()))
-                        != Some(config_hash(old.as_bytes()))
                     || !meta["annotations"][REBUILD].is_null()
                     || pod["status"]["containerStatuses"][0]["state"]["waiting"].is_object()
                     || name.contains("-broker-") && !state.is_reachable(name),
@@ -206,6 +207,12 @@ impl History {
             facts.topics.insert(set, topics.unwrap_or_default());
         }
         facts
+    }
+
+    /// The file with which a pod would start now.
+    pub(super) fn file_of(&self, pod: &str) -> Option<String> {
+        let files = self.fake.get("configmaps", set_of(pod))?;
+        Some(files["data"][format!("{pod}.conf")].as_str()?.to_owned())
     }
 
     fn any_spec(&self, test: impl Fn(&Value) -> bool) -> bool {
@@ -289,7 +296,10 @@ impl History {
 
     fn check_restart(&mut self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         self.model.restarted.insert(pod.to_owned());
-        if !before.pods[pod].has_reason_to_restart {
+        let hash = |file: &str| config_hash(file.as_bytes());
+        let has_new_file =
+            self.file_of(pod).as_deref().map(hash) != Some(hash(&before.pods[pod].file));
+        if !before.pods[pod].has_reason_to_restart && !has_new_file {
             return NoSurprise.broken(format!("{pod} is restarted for nothing"));
         }
         if before.pods[pod].changes_mode {
