@@ -18,6 +18,8 @@ const CLUSTER: FieldGenerators = &[
     // The simulated controller knows only the default names.
     ("clusterName", r#"[null, "demo"]"#),
     ("broker.namePrefix", r#"[null, "broker"]"#),
+    ("broker.names", r#"[null, ["broker-0"]]"#),
+    ("broker.migration", r#"[{"nameServers": ["old:9876"], "takeOver": ["broker-0"], "drainSeconds": 0}]"#),
     ("image.tag", r#"[null, "2", "bad", "crashes"]"#),
     ("image.repository", r#"[null, "mirror.example.org/mq"]"#),
     ("image.pullPolicy", r#"[null, "Always"]"#),
@@ -138,12 +140,16 @@ const USER: FieldGenerators = &[
 const BACKUP: FieldGenerators = &[("cluster", r#"["demo"]"#), ("keep", r#"[null, "5m"]"#)];
 
 /// Ends of the paths that the API server lets users set only in a new object.
-const IMMUTABLE: [&str; 4] = [
+const IMMUTABLE: [&str; 5] = [
+    "broker.names",
     "broker.restore",
     "storageClassName",
     "cleanupPolicy",
     "keep",
 ];
+
+/// Fields that are not drawn. The oracle does not know the masters of another cluster.
+const NOT_SIMULATED: [&str; 1] = ["broker.migration"];
 
 /// All fields of a kind, with their values.
 fn generators(plural: &str) -> Vec<(String, &'static str)> {
@@ -200,6 +206,7 @@ pub(super) fn draw(
     is_new: bool,
 ) -> Option<(String, Value)> {
     let mut all = generators(plural);
+    all.retain(|(path, _)| !NOT_SIMULATED.contains(&path.as_str()));
     all.retain(|(path, _)| is_new || !IMMUTABLE.iter().any(|end| path.ends_with(end)));
     if !among.is_empty() {
         let wanted = among[dice.below(among.len())];
