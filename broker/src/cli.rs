@@ -147,8 +147,8 @@ fn load(
 
 /// The place where a key was set, if it was.
 fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigSource> {
-    let variable = config::properties::environment_name(key);
-    if std::env::var_os(&variable).is_some() {
+    if !config::properties::from_environment([key], |name| std::env::var(name).ok()).is_empty() {
+        let variable = config::properties::environment_name(key);
         return Some(ConfigSource::Environment(variable));
     }
     let path = options.config.as_ref()?;

@@ -48,6 +48,29 @@ fn system_properties_name_the_store_and_its_limits() {
 }
 
 #[test]
+fn variables_of_links_to_services_set_no_key() {
+    let variables = [
+        ("ROCKETMQ_HTTP_PORT", "tcp://10.0.0.1:80"),
+        ("ROCKETMQ_LISTEN_PORT", "udp://[fd00::1]:53"),
+        ("ROCKETMQ_BROKER_PORT", "tcp://10.0.0.2:10911"),
+        ("ROCKETMQ_BROKER_NAME", "/shop/rocketmq-broker"),
+        ("ROCKETMQ_GRPC_SERVER_PORT", "9081"),
+    ];
+    let files = [("b.conf", "brokerName=a\nlistenPort=20911")];
+    let printed = run("-p -c b.conf", &variables, &files).unwrap();
+    for line in [
+        "httpPort=10913\n",
+        "listenPort=20911\n",
+        "brokerName=a\n",
+        "grpcServerPort=9081\n",
+    ] {
+        assert_contains(&printed, line);
+    }
+    let mistyped = run("-p", &[("ROCKETMQ_HTTP_PORT", "80a")], &[]);
+    assert_contains(&mistyped.unwrap_err(), "ROCKETMQ_HTTP_PORT");
+}
+
+#[test]
 fn system_properties_name_the_files_for_tls_and_accounts() {
     let files = [
         ("b.conf", "aclEnable=true"),

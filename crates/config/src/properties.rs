@@ -253,13 +253,34 @@ pub fn environment_name(key: &str) -> String {
 }
 
 /// The known keys that are set by environment variables.
+///
+/// Variables of links are left out: for a Service `rocketmq-http`, Kubernetes gives each pod of the
+/// namespace `ROCKETMQ_HTTP_PORT=tcp://10.0.0.1:80`. Docker does so for a linked container, and
+/// adds `…_NAME=/container/alias`.
 pub fn from_environment<'a>(
     known: impl IntoIterator<Item = &'a str>,
     environment: impl Fn(&str) -> Option<String>,
 ) -> BTreeMap<&'a str, String> {
+    let is_url = |value: &str| {
+        ["tcp://", "udp://", "sctp://"]
+            .iter()
+            .any(|scheme| value.starts_with(scheme))
+    };
     known
         .into_iter()
-        .filter_map(|key| Some((key, environment(&environment_name(key))?)))
+        .filter_map(|key| {
+            let name = environment_name(key);
+            let value = environment(&name)?;
+            let is_link = match name.rsplit_once('_') {
+                Some((_, "PORT")) => is_url(&value),
+                Some((alias, "NAME")) => {
+                    value.starts_with('/')
+                        && environment(&format!("{alias}_PORT")).is_some_and(|port| is_url(&port))
+                }
+                _ => false,
+            };
+            (!is_link).then_some((key, value))
+        })
         .collect()
 }
 
