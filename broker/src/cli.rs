@@ -257,15 +257,15 @@ async fn serve(settings: BrokerSettings) -> anyhow::Result<()> {
 
 /// Upstream's line after the start; scripts wait for "boot success".
 pub fn boot_line(broker: &Broker) -> String {
-    let raw = &broker.state.node.settings.raw;
+    let config = broker.state.node.config();
     let mut line = format!(
         "The broker[{}, {}] boot success. serializeType=JSON",
-        raw.broker_name,
+        config.broker_name,
         broker.state.node.address()
     );
-    if !raw.namesrv_addr.is_empty() {
+    if !config.namesrv_addr.is_empty() {
         line.push_str(" and name server is ");
-        line.push_str(&raw.namesrv_addr);
+        line.push_str(&config.namesrv_addr);
     }
     line
 }
@@ -280,6 +280,7 @@ pub fn key_table() -> String {
     for key in KEYS {
         let change = match key.change {
             config::key::ConfigKeyMutability::Dynamic => "at once",
+            config::key::ConfigKeyMutability::Privileged => "at once, by a super user",
             config::key::ConfigKeyMutability::AtStart => "after a restart",
         };
         let default = match key.name {

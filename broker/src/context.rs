@@ -34,7 +34,7 @@ impl BrokerServices {
         if registration.registered() > 0 {
             return Ok(());
         }
-        if broker.node.settings.raw.namesrv_addr.is_empty() {
+        if broker.node.config().namesrv_addr.is_empty() {
             return Err("namesrvAddr is empty, so no client can find this broker".to_owned());
         }
         match registration.last_error() {

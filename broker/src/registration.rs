@@ -105,6 +105,7 @@ pub fn start(
     let worker = NamesrvRegistrationWorker {
         broker: Arc::downgrade(broker),
         state: pending.state,
+        namesrv_addr: String::new(),
         servers: HashMap::new(),
         resolver: HostResolver::from_env(),
         client,
@@ -244,6 +245,8 @@ impl MissingMasterTracker {
 struct NamesrvRegistrationWorker {
     broker: Weak<BrokerState>,
     state: Arc<registrar::NamesrvRegistrationState>,
+    /// The list from which `servers` was made.
+    namesrv_addr: String,
     servers: HashMap<SocketAddr, NamesrvRegistrationTarget>,
     resolver: HostResolver,
     client: RemotingClient,
@@ -269,8 +272,16 @@ impl NamesrvRegistrationWorker {
             let Some(broker) = self.broker.upgrade() else {
                 return;
             };
+            let config = broker.node.config();
+            if self.namesrv_addr != config.namesrv_addr {
+                // None of them may arrive at a name server after the broker has left it.
+                self.await_calls(&broker).await;
+                self.namesrv_addr.clone_from(&config.namesrv_addr);
+                self.unresolved.clear();
+                next_lookup = Instant::now();
+            }
             if Instant::now() >= next_lookup {
-                self.look_up(&broker).await;
+                self.look_up().await;
                 next_lookup = Instant::now() + interval(&broker);
             }
             self.await_successor(&broker).await;
@@ -338,8 +349,8 @@ impl NamesrvRegistrationWorker {
         }
     }
 
-    async fn look_up(&mut self, broker: &BrokerState) {
-        let names = resolver::addresses(&broker.node.settings.raw.namesrv_addr);
+    async fn look_up(&mut self) {
+        let names = resolver::addresses(&self.namesrv_addr);
         if names.is_empty() {
             // This is logged only once, because a broker may be meant to have no name server.
             if self
@@ -351,10 +362,9 @@ impl NamesrvRegistrationWorker {
                     "no name server is set, so clients do not find this broker's topics. Set namesrvAddr in the file given with -c, the option -n or the variable NAMESRV_ADDR, for example to 10.0.0.1:9876"
                 );
             }
-            return;
         }
         let mut lookups = JoinSet::new();
-        for name in names {
+        for name in names.clone() {
             let resolver = self.resolver.clone();
             lookups.spawn(async move {
                 let found = tokio::time::timeout(LOOKUP_TIMEOUT, resolver.lookup(&name)).await;
@@ -390,9 +400,17 @@ impl NamesrvRegistrationWorker {
         // If a name temporarily cannot be resolved, name servers that answer are kept.
         let any = !addresses.is_empty();
         self.servers.retain(|address, server| {
-            let kept = !any || addresses.contains_key(address) || server.is_registered();
+            if let Some(name) = addresses.get(address) {
+                server.name.clone_from(name);
+                return true;
+            }
+            let kept = names.contains(&server.name) && (!any || server.is_registered());
             if !kept {
                 tracing::info!(%address, "name server gone");
+                // The name server then removes this broker.
+                if let Some(connection) = &server.connection {
+                    connection.close();
+                }
             }
             kept
         });
@@ -427,10 +445,7 @@ impl NamesrvRegistrationWorker {
         let mut waits = JoinSet::new();
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
             let (client, address) = (self.client.clone(), address.to_string());
-            let (name, own) = (
-                broker.node.name().to_owned(),
-                broker.node.address().to_owned(),
-            );
+            let (name, own) = (broker.node.name().to_owned(), broker.node.address());
             waits.spawn(async move {
                 while master_at(&client, &address, &name).await.as_ref() == Some(&own) {
                     tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
@@ -653,7 +668,7 @@ impl NamesrvRegistrationWorker {
             if role.role != ReplicaRole::Slave || role.term != 0 {
                 return;
             }
-            let mut master = reported_master(words, &role.master, broker.node.address());
+            let mut master = reported_master(words, &role.master, &broker.node.address());
             // A name server that has just restarted does not know the master for a while. If the
             // master answers this slave, its address is kept.
             if master.address.is_none() && broker.copies.is_master_reachable() {

@@ -70,8 +70,8 @@ impl MasterSlavePair {
             let address: SocketAddr = address.parse().unwrap();
             FaultProxy::start(HOST, address).await.unwrap()
         };
-        let stream = behind(master.state.node.ha_address()).await;
-        let main = behind(master.state.node.address()).await;
+        let stream = behind(&master.state.node.ha_address()).await;
+        let main = behind(&master.state.node.address()).await;
         slave.state.node.role.update(|role| {
             role.master = MasterAddress {
                 address: Some(main.address().to_string()),
@@ -115,7 +115,7 @@ impl MasterSlavePair {
     }
 
     async fn send(&self, body: &str) -> RemotingCommand {
-        send(&self.client, self.master.state.node.address(), body).await
+        send(&self.client, &self.master.state.node.address(), body).await
     }
 
     /// Waits until the slave has everything, and checks that both have the acknowledged messages.
@@ -142,7 +142,7 @@ impl MasterSlavePair {
                 let mut offset = 0;
                 while offset < max {
                     let (messages, header) = admin
-                        .pull(broker.state.node.address(), TOPIC, queue, offset, 32)
+                        .pull(&broker.state.node.address(), TOPIC, queue, offset, 32)
                         .await
                         .unwrap();
                     assert!(header.next_begin_offset > offset);
@@ -208,10 +208,7 @@ impl LoadGenerator {
         let acknowledged = Arc::<Mutex<AckedMessages>>::default();
         let task = |sender: usize| {
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
-            let (client, address) = (
-                pair.client.clone(),
-                pair.master.state.node.address().to_owned(),
-            );
+            let (client, address) = (pair.client.clone(), pair.master.state.node.address());
             tokio::spawn(async move {
                 let mut codes = BTreeMap::new();
                 for n in 0.. {
@@ -314,10 +311,7 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
     pair.stream
         .set(Direction::ToServer, NetworkFaults { hold: true, ..long });
     let sends = (0..64).map(|n| {
-        let (client, address) = (
-            pair.client.clone(),
-            pair.master.state.node.address().to_owned(),
-        );
+        let (client, address) = (pair.client.clone(), pair.master.state.node.address());
         tokio::spawn(async move { send(&client, &address, &format!("long-{n}")).await })
     });
     let sends: Vec<_> = sends.collect();

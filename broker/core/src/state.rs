@@ -273,7 +273,7 @@ impl BrokerState {
             state_log.include_locks(Arc::clone(&clients.locks));
         }
         Self {
-            routes: TopicRouteCache::new(name_servers.clone(), &node.settings.raw.namesrv_addr),
+            routes: TopicRouteCache::new(name_servers.clone(), &node.config().namesrv_addr),
             name_servers,
             replicas: SlaveReplicaSet::new(Arc::clone(&node.clock)),
             node,
@@ -453,7 +453,13 @@ impl BrokerState {
 
     /// Changes the configuration in memory.
     pub fn update_config(&self, change: impl FnOnce(&mut BrokerConfig)) {
+        let addresses = || (self.node.address(), self.node.ha_address());
+        let registered = addresses();
         let (before, after) = self.node.change_config(change);
+        if after.namesrv_addr != before.namesrv_addr || addresses() != registered {
+            self.routes.set_name_servers(&after.namesrv_addr);
+            self.node.registrar.register_all();
+        }
         self.store
             .reconfigure(&store_config(&self.node.settings, &after));
         if after.broker_permission != before.broker_permission {

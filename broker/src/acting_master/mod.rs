@@ -110,7 +110,7 @@ impl ActingMaster {
 
     /// The members of the group according to all name servers that answer. Each may lack some.
     fn members(&self, client: &RemotingClient) -> Option<BrokerGroupMembers> {
-        let config = &self.state.node.settings.raw;
+        let config = self.state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
         self.state.pools.blocking.wait(async {

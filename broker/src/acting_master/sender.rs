@@ -121,7 +121,7 @@ pub(super) struct EscapeSender {
 
 impl EscapeSender {
     pub(super) fn new(state: &BrokerState, client: RemotingClient) -> Self {
-        let config = &state.node.settings.raw;
+        let config = state.node.config();
         let (name, id) = (&config.broker_name, config.broker_id);
         Self {
             admin: AdminClient::new(client, "").with_timeout(SEND_TIMEOUT),

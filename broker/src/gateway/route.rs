@@ -81,7 +81,7 @@ fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
     let name = broker.node.name().to_owned();
     TopicRouteData {
         broker_datas: vec![BrokerData {
-            broker_addrs: BTreeMap::from([(0, broker.node.address().to_owned())]),
+            broker_addrs: BTreeMap::from([(0, broker.node.address())]),
             broker_name: name.clone(),
             ..BrokerData::default()
         }],

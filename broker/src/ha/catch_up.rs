@@ -288,7 +288,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
 
 /// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
 async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
-    let config = &node.broker.node.settings.raw;
+    let config = node.broker.node.config();
     let admin = AdminClient::new(node.name_servers.clone(), config.namesrv_addr.clone())
         .with_timeout(NAMESRV_TIMEOUT);
     let mut round = CatchUpPollResult::default();
@@ -306,7 +306,7 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
             slaves.extend(others.map(|(_, address)| address.clone()));
         }
     }
-    slaves.remove(node.broker.node.address());
+    slaves.remove(&node.broker.node.address());
     round.slaves = slaves.len();
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
     let mut asked = JoinSet::new();

@@ -91,8 +91,8 @@ impl HaPeerInfo {
                 ReplicaRole::Undecided => "UNDECIDED",
             }
             .to_owned(),
-            address: broker.node.address().to_owned(),
-            ha_address: broker.node.ha_address().to_owned(),
+            address: broker.node.address(),
+            ha_address: broker.node.ha_address(),
             segment_size: store.segment_size(),
             min: store.min_phy_offset(),
             written,

@@ -87,7 +87,7 @@ pub(super) async fn run(node: &HaContext) {
             }
             continue;
         };
-        let asks = !broker.node.settings.raw.namesrv_addr.is_empty();
+        let asks = !broker.node.config().namesrv_addr.is_empty();
         if target.main.is_none() && asks && !waited {
             waited = true;
             let _ = timeout(MAIN_ADDRESS_TIMEOUT, role.changed()).await;

@@ -24,7 +24,7 @@ pub(super) fn text(context: &BrokerServices) -> String {
     ]);
     let identity = vec![
         ("id", broker.node.role.current().broker_id.to_string()),
-        ("address", broker.node.address().to_owned()),
+        ("address", broker.node.address()),
         ("config_hash", settings.config_hash.clone()),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
     ];

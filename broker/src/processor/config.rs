@@ -83,6 +83,7 @@ pub(crate) fn update_broker_config(
     let mut remarks = Vec::new();
     let mut at_start = Vec::new();
     let mut dynamic = Vec::new();
+    let mut privileged = None;
     let mut trial = (*broker.node.config()).clone();
     for property in properties.iter() {
         let applied = trial
@@ -90,9 +91,12 @@ pub(crate) fn update_broker_config(
             .map_err(|error| RequestError::system_error(error.to_string()))?;
         match (applied, find_key(&property.key)) {
             (SetConfigKeyOutcome::Set(key), Some(found))
-                if found.change == ConfigKeyMutability::Dynamic
-                    && !outgrows_the_store(broker, &trial, key) =>
+                if found.change != ConfigKeyMutability::AtStart
+                    && !needs_restart(broker, &trial, key) =>
             {
+                if found.change == ConfigKeyMutability::Privileged {
+                    privileged = Some(key);
+                }
                 dynamic.push((key, property.value.as_str()));
             }
             (SetConfigKeyOutcome::Set(key), _) => at_start.push((key, property.value.as_str())),
@@ -105,12 +109,12 @@ pub(crate) fn update_broker_config(
         }
     }
     // Access control, paths and the addresses of servers are among these keys.
-    if let Some((key, _)) = at_start.first() {
+    if let Some(key) = at_start.first().map(|(key, _)| *key).or(privileged) {
         let wanted = || AclCheckRequest {
             super_user: true,
             ..AclCheckRequest::default()
         };
-        principal.check(request.code, wanted, || (*key).to_owned())?;
+        principal.check(request.code, wanted, || key.to_owned())?;
     }
     // Checks ranges and combinations of values. An error in a key that this request does not change
     // is ignored.
@@ -149,6 +153,12 @@ pub(crate) fn update_broker_config(
             .iter()
             .map(|(key, _)| format!("{key} takes effect after a restart")),
     );
+    if dynamic.iter().any(|(key, _)| *key == "listenPort") {
+        let port = broker.node.listen_address().port();
+        remarks.push(format!(
+            "listenPort is registered at once, but the broker listens on {port} until it restarts"
+        ));
+    }
     tracing::info!(
         ?dynamic,
         ?at_start,
@@ -163,9 +173,16 @@ pub(crate) fn update_broker_config(
     })
 }
 
-/// Whether `key` raises the largest message size above its value at the start. The store's buffers
-/// have that size, so a larger value needs a restart; a smaller one does not.
-fn outgrows_the_store(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
+/// Whether this broker can use the new value of `key` only after a restart, unlike others.
+fn needs_restart(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
     let at_start = &broker.node.settings.raw;
-    key == "maxMessageSize" && config.max_message_size > at_start.max_message_size
+    match key {
+        // The store's buffers have the size of the start.
+        "maxMessageSize" => config.max_message_size > at_start.max_message_size,
+        // The members of a group that elects its master know each other by these.
+        "brokerIP1" | "brokerIP2" | "listenPort" => {
+            at_start.enable_controller_mode || at_start.enable_dleger_commit_log
+        }
+        _ => false,
+    }
 }

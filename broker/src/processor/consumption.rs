@@ -61,7 +61,7 @@ pub(crate) fn get_broker_consume_stats(
 ) -> RequestHandlerResult {
     let only_ordered = request.flag("isOrder");
     let mut list = ConsumeStatsList {
-        broker_addr: Some(broker.node.address().to_owned()),
+        broker_addr: Some(broker.node.address()),
         ..ConsumeStatsList::default()
     };
     for group in broker.metadata.groups.names() {
@@ -212,7 +212,7 @@ pub(crate) fn query_topics_by_consumer(
         .offsets
         .topics_of_group(request.text("group")?);
     ok_json(&TopicList {
-        broker_addr: Some(broker.node.address().to_owned()),
+        broker_addr: Some(broker.node.address()),
         topic_list: topics,
     })
 }

@@ -199,7 +199,7 @@ async fn forward(
     request: &RemotingCommand,
 ) -> Option<Result<(), RequestError>> {
     let header = header(request).ok()?;
-    let name_servers = broker.node.settings.raw.namesrv_addr.clone();
+    let name_servers = broker.node.config().namesrv_addr.clone();
     let admin =
         AdminClient::new(broker.name_servers.clone(), name_servers).with_timeout(FORWARD_TIMEOUT);
     let route = admin.topic_route(&header.topic).await.ok()??;

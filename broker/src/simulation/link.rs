@@ -18,7 +18,7 @@ use crate::ha::simulation::HaSteps;
 /// The replication steps of a broker that reaches this peer, or none.
 pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>) -> HaSteps {
     // The name server lists only a peer that can be reached.
-    let address = peer.map(|peer| (1, peer.state.node.address().to_owned()));
+    let address = peer.map(|peer| (1, peer.state.node.address()));
     let connection = peer.map(|peer| peer.connection.clone());
     let transport = move |request: RemotingCommand| {
         if request.code != request_code::GET_BROKER_CLUSTER_INFO {

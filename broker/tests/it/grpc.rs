@@ -694,7 +694,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         ..small_config(&directory.path().join("store"))
     })
     .await;
-    let address = broker.state.node.address().to_owned();
+    let address = broker.state.node.address();
     let admin = AdminClient::new(
         RemotingClient::new(ClientConfig::default()),
         names.address().to_string(),
@@ -713,7 +713,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         ..small_config(&directory.path().join("other"))
     })
     .await;
-    for broker in [&address, other.state.node.address()] {
+    for broker in [&address, &other.state.node.address()] {
         admin.create_topic(broker, &topic).await.unwrap();
     }
     let from_inside = GrpcTestClient::connect(inside, "inside").await;

@@ -4,6 +4,7 @@
 
 mod accounts;
 mod acting_master;
+mod addresses;
 mod admin;
 mod bookkeeping;
 mod compacted;

@@ -925,7 +925,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         assert_eq!(id.host, broker.state.node.store_host());
         let admin = admin::AdminClient::new(client.client.clone(), at.to_string());
         let found = admin
-            .view_message(broker.state.node.address(), id.offset)
+            .view_message(&broker.state.node.address(), id.offset)
             .await;
         let found = found.unwrap().unwrap();
         assert_eq!(found.born_host.ip(), from);

@@ -252,6 +252,7 @@ async fn only_a_super_user_changes_keys_that_need_a_restart() {
     for line in [
         "authorizationWhitelist=30",
         "namesrvAddr=127.0.0.1:1",
+        "brokerIP1=192.0.2.1",
         "haMasterAddress=127.0.0.1:1",
         "storePathRootDir=/store",
     ] {

@@ -82,11 +82,11 @@ keys! {
     AtStart important "brokerName" broker_name: String = default_broker_name(), "name of the broker group; a master and its slaves have the same";
     AtStart important "brokerId" broker_id: i64 = 0 => -1..=i64::MAX, "0 for the master of a group, 1 or higher for slaves; with enableControllerMode the id of a new member, which the controller chooses if this is 0 or -1";
     AtStart important "brokerRole" broker_role: BrokerRole = BrokerRole::AsyncMaster, "ASYNC_MASTER, SYNC_MASTER or SLAVE";
-    AtStart important "namesrvAddr" namesrv_addr: String = String::new(), "name servers, `host:port` separated by `;`; names are resolved regularly, and every address is used";
-    AtStart important "brokerIP1" broker_ip1: String = String::new(), "address or name for clients; message ids contain the address; empty: advertisedHost, else the first suitable local address";
-    AtStart important "brokerIP2" broker_ip2: String = String::new(), "address or name for slaves, for replication and for all other requests to their master; empty: brokerIP1";
+    Privileged important "namesrvAddr" namesrv_addr: String = String::new(), "name servers, `host:port` separated by `;`; names are resolved regularly, and every address is used";
+    Privileged important "brokerIP1" broker_ip1: String = String::new(), "address or name for clients; message ids contain the address; empty: advertisedHost, else the first suitable local address";
+    Privileged important "brokerIP2" broker_ip2: String = String::new(), "address or name for slaves, for replication and for all other requests to their master; empty: brokerIP1";
     AtStart "advertisedHost" advertised_host: String = String::new(), "a name that is resolved once at the start; its address becomes brokerIP1 (RocketCluster's own key)";
-    AtStart important "listenPort" listen_port: u16 = 10911, "main port; the VIP channel port, which serves everything but pulls, is two below it; 0: any free port, without a VIP channel port";
+    Privileged important "listenPort" listen_port: u16 = 10911, "main port; the VIP channel port, which serves everything but pulls, is two below it; 0: any free port, without a VIP channel port; a change by request is only registered, and the broker listens where it did until it restarts";
     AtStart "haListenPort" ha_listen_port: u16 = 0, "port for replication to slaves; 0: listenPort + 1, or any free port if listenPort is 0";
     AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "local address to listen on; 0.0.0.0: every address, IPv6 included";
     AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with upstream's proxy; 0: none; it must have the same distance from listenPort on every broker, see docs/grpc.md";

@@ -140,6 +140,8 @@ pub enum ConfigKeyMutability {
     AtStart,
     /// At once; a request can change it.
     Dynamic,
+    /// At once, but only a super user can change it: it decides where clients and servers connect.
+    Privileged,
 }
 
 /// A row of the table of keys.

@@ -334,7 +334,7 @@ impl NamesrvConfig {
             let change = match key.change {
                 _ if NOT_UPDATABLE.contains(&key.name) => "never",
                 ConfigKeyMutability::AtStart => "after a restart",
-                ConfigKeyMutability::Dynamic => "at once",
+                ConfigKeyMutability::Dynamic | ConfigKeyMutability::Privileged => "at once",
             };
             let _ = writeln!(out, "| {} | {change} | {} |", key.name, key.meaning);
         }

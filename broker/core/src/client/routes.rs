@@ -25,7 +25,8 @@ type ExternalAddressMap = Arc<BTreeMap<String, String>>;
 
 /// Routes of topics, which the broker asks the name servers for on behalf of clients.
 pub struct TopicRouteCache {
-    admin: AdminClient,
+    client: RemotingClient,
+    name_servers: Mutex<String>,
     known: Mutex<HashMap<Box<str>, CachedRoute>>,
     /// Routes that were asked for before this time are used only if no name server answers.
     valid_from: Mutex<Instant>,
@@ -36,11 +37,23 @@ impl TopicRouteCache {
     /// Uses the connections of this client.
     pub fn new(client: RemotingClient, name_servers: &str) -> Self {
         Self {
-            admin: AdminClient::new(client, name_servers).with_timeout(TIMEOUT),
+            client,
+            name_servers: Mutex::new(name_servers.to_owned()),
             known: Mutex::default(),
             valid_from: Mutex::new(Instant::now()),
             outside: Mutex::default(),
         }
+    }
+
+    fn admin(&self) -> AdminClient {
+        AdminClient::new(self.client.clone(), self.name_servers.lock().clone())
+            .with_timeout(TIMEOUT)
+    }
+
+    /// Asks these name servers from now on, also for the routes that are known.
+    pub fn set_name_servers(&self, name_servers: &str) {
+        name_servers.clone_into(&mut self.name_servers.lock());
+        self.invalidate();
     }
 
     /// Notes that this broker's group has another master, or none.
@@ -58,7 +71,7 @@ impl TopicRouteCache {
         {
             return Some(Arc::clone(route));
         }
-        match self.admin.topic_route(topic).await {
+        match self.admin().topic_route(topic).await {
             Ok(Some(route)) => {
                 let route = Arc::new(route);
                 let mut known = self.known.lock();
@@ -88,7 +101,7 @@ impl TopicRouteCache {
         {
             return Arc::clone(addresses);
         }
-        match self.admin.kv_list(EXTERNAL_ADDRESSES).await {
+        match self.admin().kv_list(EXTERNAL_ADDRESSES).await {
             Ok(addresses) => {
                 let addresses = Arc::new(addresses);
                 *self.outside.lock() = Some((Instant::now(), Arc::clone(&addresses)));

@@ -80,8 +80,7 @@ pub struct BrokerNode {
     /// registered yet.
     may_be_followed: AtomicBool,
     store_host: SocketAddr,
-    address: String,
-    ha_address: String,
+    ha_port: u16,
     listen_address: SocketAddr,
     added_properties: ArcSwap<Vec<u8>>,
     unique_key_prefix: String,
@@ -152,8 +151,7 @@ impl BrokerNode {
             unsettled: Mutex::default(),
             may_be_followed: AtomicBool::new(false),
             store_host,
-            address: settings.address_for_clients(store_host.port()),
-            ha_address: settings.address_for_brokers(ha_port),
+            ha_port,
             listen_address,
             added_properties: ArcSwap::from_pointee(added_properties(raw)),
             unique_key_prefix: unique_key_prefix(settings.advertised),
@@ -273,19 +271,27 @@ impl BrokerNode {
     }
 
     /// `brokerIP1:listenPort`, as registered.
-    pub fn address(&self) -> &str {
-        &self.address
+    pub fn address(&self) -> String {
+        let config = self.config.load();
+        let is_changed = ![0, self.settings.raw.listen_port].contains(&config.listen_port);
+        let port = if is_changed {
+            config.listen_port
+        } else {
+            self.listen_address.port()
+        };
+        self.settings.address_for_clients(&config, port)
     }
 
     /// The registered address for slaves.
-    pub fn ha_address(&self) -> &str {
-        &self.ha_address
+    pub fn ha_address(&self) -> String {
+        self.settings
+            .address_for_brokers(&self.config.load(), self.ha_port)
     }
 
     /// `brokerIP2:listenPort`: the main address for the other brokers of the group.
     pub fn address_for_brokers(&self) -> String {
         let port = self.listen_address.port();
-        self.settings.address_for_brokers(port)
+        self.settings.address_for_brokers(&self.config.load(), port)
     }
 
     /// The address on which the broker listens, with its real port.

@@ -74,7 +74,7 @@ impl BrokerSettings {
             (_, None) => refuse(key, text, "expected an IP address or a host name"),
         };
         let host_for_clients = host("brokerIP1", &config.broker_ip1)?;
-        let host_for_slaves = host("brokerIP2", &config.broker_ip2)?;
+        host("brokerIP2", &config.broker_ip2)?;
         let advertised = match &host_for_clients {
             Some(AdvertisedHost::Ip(ip)) => *ip,
             _ if !bind_address.is_unspecified() => bind_address,
@@ -106,7 +106,6 @@ impl BrokerSettings {
             bind_address,
             advertised,
             host_for_clients,
-            host_for_slaves,
             delay_levels,
             delete_when,
             shutdown_drain: Duration::from_millis(
@@ -456,6 +455,11 @@ impl AdvertisedHost {
         good.then(|| Self::Name(text.to_owned()))
     }
 
+    /// `None` if the text names no host to which anybody could connect.
+    fn reachable(text: &str) -> Option<Self> {
+        Self::read(text).filter(|host| !matches!(host, Self::Ip(ip) if ip.is_unspecified()))
+    }
+
     fn with_port(&self, port: u16) -> String {
         match self {
             Self::Ip(ip) => SocketAddr::new(*ip, port).to_string(),
@@ -488,10 +492,9 @@ pub struct BrokerSettings {
     pub bind_address: IpAddr,
     /// The IP address in stored messages and message ids: that of `brokerIP1`.
     pub advertised: IpAddr,
-    /// `brokerIP1`, if it was set.
+    /// `brokerIP1`, if it was set at the start.
     host_for_clients: Option<AdvertisedHost>,
-    /// `brokerIP2`, if it was set.
-    host_for_slaves: Option<AdvertisedHost>,
+
     /// Delays of the levels, beginning with level 1.
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.
@@ -565,13 +568,13 @@ impl BrokerSettings {
     /// Fills in the values that are derived from the machine or from other keys.
     pub fn complete(&self, mut config: BrokerConfig) -> BrokerConfig {
         if config.advertised_host.is_empty() {
-            config.broker_ip1 = self.host().to_string();
+            config.broker_ip1 = self.host(&config).to_string();
             if config.broker_ip2.is_empty() {
-                config.broker_ip2.clone_from(&config.broker_ip1);
+                config.broker_ip2 = self.host(&self.raw).to_string();
             }
         }
-        if config.ha_listen_port == 0 && config.listen_port > 0 {
-            config.ha_listen_port = config.listen_port.saturating_add(1);
+        if config.ha_listen_port == 0 && self.raw.listen_port > 0 {
+            config.ha_listen_port = self.raw.listen_port.saturating_add(1);
         }
         config.store_path_root_dir = self.root.to_string_lossy().into_owned();
         if config.store_path_commit_log.is_empty() {
@@ -581,20 +584,22 @@ impl BrokerSettings {
         config
     }
 
-    fn host(&self) -> AdvertisedHost {
-        let written = self.host_for_clients.clone();
-        written.unwrap_or(AdvertisedHost::Ip(self.advertised))
+    fn host(&self, config: &BrokerConfig) -> AdvertisedHost {
+        AdvertisedHost::reachable(&config.broker_ip1).unwrap_or(AdvertisedHost::Ip(self.advertised))
     }
 
-    /// The address for clients and name servers.
-    pub fn address_for_clients(&self, port: u16) -> String {
-        self.host().with_port(port)
+    /// The address for clients and name servers, by the current configuration.
+    pub fn address_for_clients(&self, config: &BrokerConfig, port: u16) -> String {
+        self.host(config).with_port(port)
     }
 
-    /// The address for the other brokers of the group.
-    pub fn address_for_brokers(&self, port: u16) -> String {
-        let written = self.host_for_slaves.clone();
-        written.unwrap_or_else(|| self.host()).with_port(port)
+    /// The address for the other brokers of the group. It does not follow a change of `brokerIP1`,
+    /// which is often an address that only clients reach.
+    pub fn address_for_brokers(&self, config: &BrokerConfig, port: u16) -> String {
+        let written = AdvertisedHost::reachable(&config.broker_ip2);
+        written
+            .unwrap_or_else(|| self.host(&self.raw))
+            .with_port(port)
     }
 
     /// Resolves the name in brokerIP1 or in `advertisedHost`. It tries again for a while, because
@@ -831,7 +836,10 @@ mod tests {
         assert_eq!(config.flush_disk_type, FlushDiskType::SyncFlush);
         assert_eq!(config.broker_role, BrokerRole::SyncMaster);
         let settings = BrokerSettings::new(config).unwrap();
-        assert_eq!(settings.address_for_clients(1), "127.0.0.1:1");
+        assert_eq!(
+            settings.address_for_clients(&settings.raw, 1),
+            "127.0.0.1:1"
+        );
     }
 
     #[test]
@@ -892,8 +900,8 @@ mod tests {
             let settings = BrokerSettings::new(read(text).0).unwrap();
             assert_eq!(
                 (
-                    &*settings.address_for_clients(1),
-                    &*settings.address_for_brokers(2)
+                    &*settings.address_for_clients(&settings.raw, 1),
+                    &*settings.address_for_brokers(&settings.raw, 2)
                 ),
                 (clients, slaves)
             );

@@ -68,9 +68,9 @@ impl Failover {
             },
             session: new_session(),
             addresses: MemberAddresses {
-                for_clients: node.address().to_owned(),
+                for_clients: node.address(),
                 for_brokers: node.address_for_brokers(),
-                replication: node.ha_address().to_owned(),
+                replication: node.ha_address(),
             },
             ..MemberReport::default()
         };

@@ -393,7 +393,7 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
     .await;
     assert_eq!(
         members(&name_server, &at).await,
-        [(1, b.state.node.address().to_owned())]
+        [(1, b.state.node.address())]
     );
     assert_eq!(b.state.node.role.current().master.address, None);
 
@@ -401,7 +401,7 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
     for round in 0..2 {
         let a = start_broker(registered(master(dir.path(), "ASYNC_MASTER"))).await;
         eventually("learned", async || {
-            b.state.node.role.current().master.address.as_deref() == Some(a.state.node.address())
+            b.state.node.role.current().master.address.as_deref() == Some(&*a.state.node.address())
         })
         .await;
         eventually("copies and follows", async || {
@@ -442,12 +442,12 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
     .await;
     assert_eq!(
         members(&name_server, &at).await,
-        [(0, b.state.node.address().to_owned())]
+        [(0, b.state.node.address())]
     );
     at.sent("as a master", response_code::SUCCESS).await;
     b.state.node.role.set(ReplicaRoleState::clone(&role));
     eventually("the old id is gone", async || {
-        members(&name_server, &at).await == [(1, b.state.node.address().to_owned())]
+        members(&name_server, &at).await == [(1, b.state.node.address())]
     })
     .await;
     b.shutdown().await;

@@ -337,7 +337,7 @@ async fn silent_connections_neither_keep_a_slave_out_nor_replace_one() {
     const MORE_THAN_THE_LIMIT: usize = 100;
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
-    let address = master.state.node.ha_address();
+    let address = &master.state.node.ha_address();
     let (mut silent, mut slaves) = (Vec::new(), Vec::new());
     for count in 1..=2 {
         for _ in 0..MORE_THAN_THE_LIMIT {

@@ -45,8 +45,8 @@ pub(crate) fn slave(dir: &Path, id: i64) -> BrokerConfig {
 pub(crate) fn points_at(slave: &Broker, master: &Broker) {
     slave.state.node.role.update(|role| {
         role.master = MasterAddress {
-            address: Some(master.state.node.address().to_owned()),
-            ha_address: Some(master.state.node.ha_address().to_owned()),
+            address: Some(master.state.node.address()),
+            ha_address: Some(master.state.node.ha_address()),
         }
     });
 }

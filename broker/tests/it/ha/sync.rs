@@ -289,7 +289,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     assert_eq!(client.max_offset, end);
     assert_eq!(
         client.master_addr.as_deref(),
-        Some(master.state.node.ha_address())
+        Some(&*master.state.node.ha_address())
     );
     assert!(client.last_read_timestamp > 0 && client.last_write_timestamp > 0);
     slave.shutdown().await;
