@@ -18,7 +18,7 @@ use protocol::{RemotingCommand, request_code};
 
 use super::delivery::DeliveryStream;
 use super::session::LEASE_MS;
-use super::{GrpcCaller, GrpcGateway, filter_of, group_of, topic_of};
+use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::authorization::Authorized;
 use crate::messaging::forward::{ForwardPolicy, MasterLink};
 use crate::messaging::group_commit;
@@ -96,9 +96,10 @@ impl GrpcGateway {
             queue.topic,
         )?;
         let is_push = request.auto_renew;
-        let invisible_ms = match request.invisible_duration {
-            Some(time) if !is_push => time.millis(),
-            _ => LEASE_MS,
+        let invisible_ms = if is_push {
+            LEASE_MS
+        } else {
+            request.invisible_duration.unwrap_or_default().millis()
         };
         if !INVISIBLE_MS.contains(&invisible_ms) {
             return Err(Status::new(
@@ -403,7 +404,7 @@ impl GrpcGateway {
         group: Option<Resource>,
         topic: Option<Resource>,
     ) -> Result<Authorized<ConsumeRequest<'static>>, Status> {
-        let request = ConsumeRequest::new(code, group_of(group)?, topic_of(topic)?);
+        let request = ConsumeRequest::new(code, group_of(group)?, self.user_topic(topic)?);
         Ok(caller.principal.authorize(request)?)
     }
 

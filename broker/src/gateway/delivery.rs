@@ -231,6 +231,8 @@ struct StoredSystemProperties<'a> {
     trace_context: Option<&'a str>,
     born_host: Option<&'a str>,
     delivery_ms: Option<&'a str>,
+    delay_seconds: Option<&'a str>,
+    delay_ms: Option<&'a str>,
     delay_level: Option<&'a str>,
     priority: Option<&'a str>,
     transaction: Option<&'a str>,
@@ -260,6 +262,8 @@ impl MessageTranslator {
                 TRACE_CONTEXT => &mut own.trace_context,
                 BORN_HOST => &mut own.born_host,
                 property::TIMER_DELIVER_MS => &mut own.delivery_ms,
+                property::TIMER_DELAY_SEC => &mut own.delay_seconds,
+                property::TIMER_DELAY_MS => &mut own.delay_ms,
                 property::DELAY => &mut own.delay_level,
                 PRIORITY => &mut own.priority,
                 property::TRAN_MSG => &mut own.transaction,
@@ -279,7 +283,12 @@ impl MessageTranslator {
         let body_digest = system.body_digest.get_or_insert_default();
         body_digest.kind = digest::MD5;
         set_md5(&mut body_digest.checksum, &message.body);
-        let delivery_ms = own.delivery_ms.and_then(|time| time.parse().ok());
+        let number = |text: Option<&str>| text?.parse::<i64>().ok();
+        let delivery_ms = number(own.delay_seconds)
+            .map(|seconds| seconds.saturating_mul(1_000))
+            .or_else(|| number(own.delay_ms))
+            .map(|delay| record.born_timestamp.saturating_add(delay))
+            .or_else(|| number(own.delivery_ms));
         system.delivery_timestamp = delivery_ms.map(Timestamp::of_millis);
         system.priority = own.priority.and_then(|priority| priority.parse().ok());
         let is_delayed = delivery_ms.is_some() || own.delay_level.is_some_and(|level| level != "0");

@@ -12,6 +12,7 @@ use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
 use protocol::message::{java_string_hash, property, push_property, sys_flag};
 use protocol::response_code;
 
+use crate::messaging::timers::ILLEGAL_TIME_REMARK;
 use crate::request_error::RequestError;
 
 /// Limits for the properties of users, as in upstream.
@@ -362,6 +363,9 @@ impl From<RequestError> for Status {
             response_code::FLUSH_SLAVE_TIMEOUT => code::SLAVE_PERSISTENCE_TIMEOUT,
             response_code::SLAVE_NOT_AVAILABLE | response_code::SERVICE_NOT_AVAILABLE => {
                 code::HA_NOT_AVAILABLE
+            }
+            response_code::MESSAGE_ILLEGAL if refused.remark.starts_with(ILLEGAL_TIME_REMARK) => {
+                code::ILLEGAL_DELIVERY_TIME
             }
             response_code::MESSAGE_ILLEGAL | response_code::INVALID_PARAMETER => code::BAD_REQUEST,
             response_code::NO_PERMISSION => code::FORBIDDEN,

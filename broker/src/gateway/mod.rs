@@ -200,15 +200,15 @@ fn topic_of(resource: Option<Resource>) -> Result<String, Status> {
     }
 }
 
+fn system_topic() -> Status {
+    Status::new(code::ILLEGAL_TOPIC, "gRPC clients cannot use system topics")
+}
+
 fn group_of(resource: Option<Resource>) -> Result<String, Status> {
     let name = resource.unwrap_or_default().name;
-    if name.trim().is_empty() {
-        Err(Status::new(
-            code::ILLEGAL_CONSUMER_GROUP,
-            "the name of the consumer group is empty",
-        ))
-    } else {
-        Ok(name)
+    match broker_core::metadata::subscription::validate_group(&name) {
+        Ok(()) => Ok(name),
+        Err(error) => Err(Status::new(code::ILLEGAL_CONSUMER_GROUP, error)),
     }
 }
 
@@ -227,6 +227,16 @@ fn topic_not_found(topic: &str) -> Status {
 }
 
 impl GrpcGateway {
+    /// The name of a topic that is no system topic.
+    fn user_topic(&self, resource: Option<Resource>) -> Result<String, Status> {
+        let name = topic_of(resource)?;
+        if self.broker.metadata.topics.is_system_topic(&name) {
+            Err(system_topic())
+        } else {
+            Ok(name)
+        }
+    }
+
     /// The caller's session, which is opened if it has none.
     fn session(&self, caller: &GrpcCaller) -> Result<Arc<GrpcSession>, Status> {
         let session = match caller.session.as_ref().filter(|session| session.is_open()) {
@@ -244,10 +254,6 @@ impl GrpcGateway {
             call, principal, ..
         }: &GrpcCaller,
     ) -> Result<Arc<GrpcSession>, Status> {
-        if call.client_id().is_empty() {
-            let text = "the header x-mq-client-id is missing";
-            return Err(Status::new(code::CLIENT_ID_REQUIRED, text));
-        }
         let mut sessions = self.sessions.write();
         if let Some(session) = sessions.open(call) {
             return Ok(session);
@@ -364,6 +370,10 @@ impl grpc::MessagingService for GrpcGateway {
 
     fn authenticate(&self, call: GrpcCallContext) -> Result<GrpcCaller, Status> {
         let session = self.sessions.read().open(&call);
+        if session.is_none() && call.client_id().is_empty() {
+            let text = "the header x-mq-client-id is missing";
+            return Err(Status::new(code::CLIENT_ID_REQUIRED, text));
+        }
         let principal = match &self.authorizer {
             None => Principal::unrestricted(call.peer()),
             Some(authorizer) => {
@@ -397,7 +407,7 @@ impl grpc::MessagingService for GrpcGateway {
         let found = async {
             // Java's client tries the addresses in their order. Others take turns, or use only one.
             let lists_members = from.call.language() == "JAVA";
-            let topic = topic_of(request.topic)?;
+            let topic = self.user_topic(request.topic)?;
             let mut message_queues =
                 route::queues(&self.broker, self.way, &topic, lists_members).await?;
             // A simple consumer asks one queue after the other, and would wait at each of an empty
@@ -424,7 +434,7 @@ impl grpc::MessagingService for GrpcGateway {
         let found = async {
             let group = group_of(request.group)?;
             // Only the master renews leases, and push consumers ask again every 5 s.
-            let topic = topic_of(request.topic)?;
+            let topic = self.user_topic(request.topic)?;
             let queues = route::queues(&self.broker, self.way, &topic, false).await?;
             let assigned = route::assigned(queues, self.is_ordered(&group));
             if assigned.is_empty() {

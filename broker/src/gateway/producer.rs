@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use super::messages::{self, TransactionId, ValidatedGrpcMessage};
 use super::session::GrpcSession;
-use super::{GrpcCaller, GrpcGateway, topic_not_found, topic_of};
+use super::{GrpcCaller, GrpcGateway, system_topic, topic_not_found, topic_of};
 use crate::authorization::Principal;
 use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 use crate::messaging::forward::{ForwardPolicy, MasterLink};
@@ -53,7 +53,6 @@ struct PendingSend {
     /// Success, or that no slave has the message.
     code: i32,
     bytes: usize,
-    topic: String,
     /// How long a quota delays the response.
     delay: Duration,
     /// Set if the name servers may not know the topic yet.
@@ -85,6 +84,9 @@ impl GrpcGateway {
     ) -> Result<Vec<SendResultEntry>, Status> {
         let (broker, received) = (&self.broker, Instant::now());
         let session = self.session(caller)?;
+        if request.messages.len() != 1 {
+            check_batch(&request.messages)?;
+        }
         if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
             let principal = &caller.principal;
             return Ok(
@@ -107,7 +109,7 @@ impl GrpcGateway {
                     &caller.principal,
                     message,
                     entries.len(),
-                    pending.last(),
+                    !pending.is_empty(),
                 ) {
                     Ok((entry, appended)) => {
                         entries.push(entry);
@@ -184,7 +186,7 @@ impl GrpcGateway {
     ) -> Result<EndTransactionResponse, Status> {
         let (broker, received) = (&self.broker, Instant::now());
         let session = self.session(caller)?;
-        let topic = topic_of(request.topic)?;
+        let topic = self.user_topic(request.topic)?;
         let id = TransactionId::parse(&request.transaction_id).ok_or_else(|| {
             Status::new(
                 code::INVALID_TRANSACTION_ID,
@@ -243,13 +245,16 @@ impl GrpcGateway {
         request: RecallMessageRequest,
     ) -> Result<RecallMessageResponse, Status> {
         let session = self.session(caller)?;
-        let topic = topic_of(request.topic)?;
+        let topic = self.user_topic(request.topic)?;
         let request = caller.principal.authorize(RecallRequest {
             producer_group: topic.clone(),
             topic,
             handle: request.recall_handle,
             is_forwarded: false,
         })?;
+        if let Some(topic) = self.broker.metadata.topics.get(&request.topic) {
+            check_type(&topic, message_type::DELAY)?;
+        }
         let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
             None => recall(&self.broker, request).await?,
             Some(link) => {
@@ -268,6 +273,39 @@ impl GrpcGateway {
     }
 }
 
+/// A request must have messages, and all of one topic.
+fn check_batch(messages: &[Message]) -> Result<(), Status> {
+    fn name(message: &Message) -> Option<&str> {
+        message.topic.as_ref().map(|topic| &*topic.name)
+    }
+    let text = match messages.split_first() {
+        None => "the request has no message",
+        Some((first, rest)) if rest.iter().any(|other| name(other) != name(first)) => {
+            "the messages of a request must have the same topic"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(Status::new(code::MESSAGE_CORRUPTED, text))
+}
+
+/// Fails if the topic does not take messages of this [`message_type`].
+#[inline]
+fn check_type(topic: &Topic, kind: i32) -> Result<(), Status> {
+    let attribute = topic
+        .config
+        .attributes
+        .get("message.type")
+        .map(String::as_str);
+    if messages::accepted_message_types(attribute).contains(&kind) {
+        return Ok(());
+    }
+    let (name, kind) = (topic.name(), attribute.unwrap_or("NORMAL"));
+    Err(Status::new(
+        code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
+        format!("the topic {name} takes only messages of the type {kind}"),
+    ))
+}
+
 fn failed(status: Status) -> SendResultEntry {
     SendResultEntry {
         status: Some(status),
@@ -284,32 +322,24 @@ pub(super) fn check_message(
     message: Message,
     properties: &mut Vec<u8>,
 ) -> Result<ValidatedGrpcMessage, Status> {
-    let (name, attributes) = (topic.name(), &topic.config.attributes);
     let max_body = usize::try_from(config.max_message_size).unwrap_or(0);
-    let mut sent = messages::validate_message(name, message, max_body, properties)?;
-    let attribute = attributes.get("message.type").map(String::as_str);
-    if !messages::accepted_message_types(attribute).contains(&sent.kind) {
-        let kind = attribute.unwrap_or("NORMAL");
-        return Err(Status::new(
-            code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
-            format!("the topic {name} takes only messages of the type {kind}"),
-        ));
-    }
+    let mut sent = messages::validate_message(topic.name(), message, max_body, properties)?;
+    check_type(topic, sent.kind)?;
     if sent.born_timestamp == 0 {
         sent.born_timestamp = broker.node.clock.now_ms();
     }
     Ok(sent)
 }
 
-/// Checks a message and appends it. `entry` is its index in the request, and `previous` the last
-/// message of the request that was appended.
+/// Checks a message and appends it. `entry` is its index in the request, and `is_rest_of_batch`
+/// says that an earlier message of the request was appended.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
     principal: &Principal,
     mut message: Message,
     entry: usize,
-    previous: Option<&PendingSend>,
+    is_rest_of_batch: bool,
 ) -> Result<(SendResultEntry, PendingSend), Status> {
     let broker = appender.broker;
     let name = topic_of(message.topic.take())?;
@@ -338,9 +368,10 @@ fn append(
             limits_retries: false,
             in_flight: session.in_flight.load(Ordering::Relaxed),
             quota_slots: &session.quota_slots,
-            pacing: match previous {
-                Some(previous) if previous.topic == name => SendPacing::RestOfBatch,
-                _ => SendPacing::DelayedResponse,
+            pacing: if is_rest_of_batch {
+                SendPacing::RestOfBatch
+            } else {
+                SendPacing::DelayedResponse
             },
         })?;
         if session.add_publication(principal, &name) {
@@ -351,8 +382,9 @@ fn append(
         let stored = appender.put(buffers, &request).map_err(|rejection| {
             broker.node.stats.put_failed();
             match rejection {
-                SendRejection::Refused(refused) => refused,
-                SendRejection::Deferred(_) => busy(),
+                _ if broker.metadata.topics.is_system_topic(&name) => system_topic(),
+                SendRejection::Refused(refused) => refused.into(),
+                SendRejection::Deferred(_) => busy().into(),
             }
         })?;
         drop(request);
@@ -379,7 +411,6 @@ fn append(
                 era,
             },
             code: stored.code,
-            topic: name,
             delay: stored.delay,
             bytes: sent.body.len() + properties.len(),
             new_topic: (!stored.topic.is_registered()).then(|| Arc::clone(&stored.topic)),

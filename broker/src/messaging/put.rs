@@ -34,7 +34,9 @@ use super::properties::{
     light_queues, remove_properties, scan, strip_broker_properties, tags_code,
 };
 use super::quotas::{self, SendPacing, SendRejection};
-use super::timers::{DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, out_ms, set_target};
+use super::timers::{
+    DeliveryTimeLimits, ILLEGAL_TIME_REMARK, RecallHandle, TIMER_PROPERTIES, out_ms, set_target,
+};
 use super::transactions;
 use crate::authorization::{
     AccessControlled, AclResources, Authorized, names_of, published, wanting,
@@ -417,7 +419,7 @@ impl<'a> MessageAppender<'a> {
             RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 format!(
-                    "timer message illegal, the delay time should not be bigger than the max delay {}ms; or if set del msg, the delay time should be bigger than the current time",
+                    "{ILLEGAL_TIME_REMARK}, the delay time should not be bigger than the max delay {}ms; or if set del msg, the delay time should be bigger than the current time",
                     rules.max_delay_ms
                 ),
             )

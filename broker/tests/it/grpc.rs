@@ -31,6 +31,7 @@ use crate::accounts;
 
 mod forwarding;
 mod shared_service;
+mod status_codes;
 
 #[derive(Clone)]
 struct Http2Channel(SendRequest<Body>);
