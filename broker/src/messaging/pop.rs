@@ -463,9 +463,13 @@ fn attempt_with_disk(
         consumption: &consumption,
         queue: queue_id,
     };
-    let (mut again, mut result) = (Vec::new(), None);
+    let (mut again, mut next, mut result) = (Vec::new(), from, None);
     if let OrderedPopDecision::Again(messages) = &turn {
         again = hand.read_again(&name, queue_id.id, messages);
+        // Later messages must not pass one that is open and does not fit into this batch.
+        if messages.len() < job.max_count.min(MAX_BATCH) {
+            next = hand.fill(&name, queue_id, from, &mut again);
+        }
     } else {
         let mut records = BytesMut::new();
         let needed = pull::bytes_to_reserve(broker, &hand.request(&name, queue_id, from));
@@ -505,7 +509,8 @@ fn attempt_with_disk(
                     .filter(is_gone)
                     .for_each(|offset| leases.lose(offset));
             }
-            hand.take_again(&mut book, queue_id, &again);
+            hand.rest += (queue.max_offset() - next).max(0);
+            hand.take_again(&mut book, queue_id, &again, next);
         }
     }
     let attempt = hand.finish(&consumption, &mut book, &lease_topic);
@@ -736,6 +741,29 @@ impl<'a> PopCollector<'a> {
         found
     }
 
+    /// Adds messages from the offset `from` on to a batch that is handed out again, as far as there
+    /// is room. Returns the offset behind the last one that was looked at. Blocks.
+    fn fill(&mut self, name: &str, id: PopQueueId, from: i64, batch: &mut Vec<(i64, u16)>) -> i64 {
+        let needed = pull::bytes_to_reserve(self.broker, &self.request(name, id, from));
+        if self.is_full() || !self.reserve(self.records.len() + needed.unwrap_or(0)) {
+            return from;
+        }
+        let mut request = self.request(name, id, from);
+        request.max_count -= u32::try_from(batch.len()).unwrap_or(0);
+        let mut later = BytesMut::new();
+        let result = self.broker.store.get_message_cold(&request, &mut later);
+        if result.status != GetMessageStatus::Found {
+            return from;
+        }
+        batch.extend(
+            records(&later)
+                .map_while(Result::ok)
+                .map(|record| (record.queue_offset, 0)),
+        );
+        self.records.extend_from_slice(&later);
+        result.next_begin_offset
+    }
+
     /// Prepares the leases for what was read from a queue. The records begin at `start`.
     fn take(
         &mut self,
@@ -785,7 +813,13 @@ impl<'a> PopCollector<'a> {
         self.add(id, change, offsets, Box::default(), start);
     }
 
-    fn take_again(&mut self, book: &mut PopLeaseQueues, id: PopQueueId, messages: &[(i64, u16)]) {
+    fn take_again(
+        &mut self,
+        book: &mut PopLeaseQueues,
+        id: PopQueueId,
+        messages: &[(i64, u16)],
+        next: i64,
+    ) {
         let Some(leases) = book.queues.get(&id) else {
             return;
         };
@@ -796,7 +830,7 @@ impl<'a> PopCollector<'a> {
             repeats: repeats.clone(),
         };
         let times = (self.pop_time, self.until());
-        let change = leases.lease(&offsets, leases.next(), times, Some(order));
+        let change = leases.lease(&offsets, next, times, Some(order));
         self.add(id, change, offsets, repeats, 0);
     }
 

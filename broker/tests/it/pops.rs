@@ -487,10 +487,14 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
     assert!(pop("b", "0").await.is_empty(), "the first is not done");
     clock.set_forward(MINUTE);
     let late = pop("c", LONG).await;
-    assert_eq!((bodies(&late), late[0].times), (vec!["0"], 1));
+    // The batch is filled with a message that was never handed out.
+    let seen: Vec<_> = late.iter().map(|m| (&*m.body, m.times)).collect();
+    assert_eq!(seen, [("0", 1), ("2", 0)]);
     acknowledge(&rig.admin, "G", &late[0]).await;
-    assert_eq!(bodies(&pop("d", LONG).await), ["2", "3"]);
+    assert!(pop("d", "0").await.is_empty(), "it is on lease, too");
     assert_eq!(committed(&rig, "G", "0").await, "2");
+    acknowledge(&rig.admin, "G", &late[1]).await;
+    assert_eq!(bodies(&pop("d", LONG).await), ["3"]);
     rig.stop().await;
 }
 
