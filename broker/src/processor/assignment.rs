@@ -184,17 +184,23 @@ pub(crate) fn set_message_request_mode(
     if broker.metadata.topics.get(&mode.topic).is_none() {
         return Err(RequestError::topic_absent(&mode.topic));
     }
-    if broker.metadata.groups.find(&mode.consumer_group).is_none() {
-        return Err(RequestError::new(
-            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
-            "subscription group does not exist",
-        ));
-    }
     if ![POP, PULL].contains(&&*mode.mode) {
         return Err(invalid(format!(
             "the mode is {POP} or {PULL}, not {:?}",
             mode.mode
         )));
+    }
+    let auto_create = broker.node.config().auto_create_subscription_group;
+    if broker
+        .metadata
+        .groups
+        .find_or_create(&mode.consumer_group, auto_create)
+        .is_none()
+    {
+        return Err(RequestError::new(
+            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+            "subscription group does not exist",
+        ));
     }
     tracing::info!(
         topic = mode.topic,

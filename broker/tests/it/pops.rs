@@ -703,6 +703,27 @@ async fn the_broker_says_who_pops() {
     rig.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_mode_of_a_new_group_can_be_set_if_groups_are_created_automatically() {
+    for (auto_create, expected) in [
+        (true, 0),
+        (false, response_code::SUBSCRIPTION_GROUP_NOT_EXIST),
+    ] {
+        let rig =
+            TestBroker::start_with(|config| config.auto_create_subscription_group = auto_create)
+                .await;
+        rig.admin.create_topic("T", 1).await;
+        let mode = r#"{"consumerGroup":"new","mode":"POP","popShareQueueNum":8,"topic":"T"}"#;
+        let set = rig
+            .admin
+            .with_body(code::SET_MESSAGE_REQUEST_MODE, mode)
+            .await;
+        let exists = rig.broker.state.metadata.groups.find("new").is_some();
+        assert_eq!((set.code, exists), (expected, auto_create));
+        rig.stop().await;
+    }
+}
+
 /// A clock on which hours pass at once.
 #[derive(Default)]
 struct JumpingClock(AtomicU64);
