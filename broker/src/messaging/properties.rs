@@ -1,11 +1,12 @@
 //! The properties of a message that the broker reads, adds and removes.
 
+use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
 use protocol::message::{
     NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, find_property, java_string_hash, next_separator,
-    property, remove_property,
+    properties, property, push_property, remove_property,
 };
 use protocol::response_code;
 use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
@@ -139,6 +140,26 @@ pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Re
     }
     remove_properties(properties, &OWNED_BY_BROKER);
     Ok(())
+}
+
+/// The properties of a batch that its messages inherit, such as a trace context. Those that the
+/// broker acts on are left out: the id, keys and tags of a batch are not those of each message.
+pub(super) fn inheritable(batch: &[u8]) -> Vec<u8> {
+    let mut kept = Vec::new();
+    for entry in batch.split_inclusive(|byte| *byte == PROPERTY_SEPARATOR) {
+        if !entry.starts_with(b"WAIT\x01") && scan(entry) == ScannedMessageProperties::default() {
+            kept.extend_from_slice(entry);
+        }
+    }
+    kept
+}
+
+/// Appends to `out` those of the `inherited` properties that are not among a message's `own`.
+pub(super) fn inherit(out: &mut Vec<u8>, own: &[u8], inherited: &[u8]) {
+    let own: HashSet<&[u8]> = properties(own).map(|(name, _)| name).collect();
+    for (name, value) in properties(inherited).filter(|(name, _)| !own.contains(name)) {
+        push_property(out, &String::from_utf8_lossy(name), value);
+    }
 }
 
 /// All light queues that the properties name.

@@ -21,17 +21,20 @@ use broker_core::quota::ConnectionQuotaSlots;
 use config::broker::BrokerConfig;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::message::{batch_messages, push_property, set_property};
+use protocol::message::{batch_messages, find_property, push_property, set_property};
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
-use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{
+    AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_OUT_MS, TIMER_TOPIC, TagsCode,
+};
 
 use super::forward::is_serving_master;
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
     LIGHT_QUEUE_PROPERTIES, MessagePropertyScanCache, ScannedMessageProperties, close_properties,
-    light_queues, remove_properties, scan, strip_broker_properties, tags_code,
+    inherit, inheritable, light_queues, remove_properties, scan, strip_broker_properties,
+    tags_code,
 };
 use super::quotas::{self, SendPacing, SendRejection};
 use super::timers::{
@@ -445,12 +448,13 @@ impl<'a> MessageAppender<'a> {
                 "batch request does not support retry group".to_owned(),
             ));
         }
-        let refuse_transaction = || {
-            let why = "messages of a batch cannot be transaction messages".to_owned();
-            self.allows_transactions().err().unwrap_or(illegal(why))
-        };
+        // The property TRAN_MSG does not count: a message of a committed transaction still has it
+        // when a consumer sends it on.
         if header.sys_flag & TRANSACTION_BITS != 0 {
-            return Err(refuse_transaction());
+            self.allows_transactions()?;
+            return Err(illegal(
+                "messages of a batch cannot be transaction messages".to_owned(),
+            ));
         }
         struct SendBatchItem<'a> {
             flag: i32,
@@ -460,6 +464,9 @@ impl<'a> MessageAppender<'a> {
             seen: ScannedMessageProperties,
         }
         let all = &mut scratch.properties;
+        all.clear();
+        header.append_properties(all);
+        let inherited = inheritable(all);
         all.clear();
         let mut messages: SmallVec<[SendBatchItem<'_>; 16]> = SmallVec::new();
         for inner in batch_messages(sent.body) {
@@ -479,10 +486,10 @@ impl<'a> MessageAppender<'a> {
             if seen.multi_dispatch {
                 self.check_light_queues(sent, inner.properties)?;
             }
-            if seen.transaction {
-                return Err(refuse_transaction());
-            }
-            if seen.timer || seen.delay > 0 {
+            // A message with TIMER_OUT_MS has waited already.
+            if seen.delay > 0
+                || seen.timer && find_property(inner.properties, TIMER_OUT_MS).is_none()
+            {
                 return Err(illegal("messages of a batch cannot be delayed".to_owned()));
             }
             if seen.owned_by_broker || seen.unique_key.is_empty() {
@@ -501,6 +508,15 @@ impl<'a> MessageAppender<'a> {
                 all.extend_from_slice(inner.properties);
             }
             close_properties(all);
+            if !inherited.is_empty() {
+                // Otherwise a small request could grow to gigabytes.
+                if inherited.len() * messages.len()
+                    > usize::try_from(self.config.max_message_size).unwrap_or(0)
+                {
+                    return Err(self.illegal());
+                }
+                inherit(all, inner.properties, &inherited);
+            }
             all.extend_from_slice(&self.broker.node.added_properties());
             if all.len() - start > MAX_PROPERTIES_BYTES {
                 return Err(self.illegal());

@@ -406,6 +406,69 @@ async fn refusals_carry_upstreams_codes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_passes_its_properties_on_and_may_contain_consumed_messages() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
+    let client = TestClient::of(&broker);
+    let batch = |own: &[(&str, &str)], messages: &[&[(&str, &str)]]| {
+        let mut body = Vec::new();
+        for given in messages.iter().map(|pairs| properties(pairs)) {
+            let one = BatchMessage {
+                flag: 0,
+                body: b"x",
+                properties: given.as_bytes(),
+            };
+            message::push_batch_message(&mut body, &one).unwrap();
+        }
+        let mut command = send("T", &properties(own), &body).with_ext("m", "true");
+        command.code = request_code::SEND_BATCH_MESSAGE;
+        command
+    };
+    let own = [
+        ("UNIQ_KEY", "B"),
+        ("TAGS", "all"),
+        ("DELAY", "3"),
+        ("trace", "batch"),
+    ];
+    let request = batch(
+        &own,
+        &[
+            &[("UNIQ_KEY", "1"), ("trace", "own")],
+            &[("UNIQ_KEY", "2"), ("TRAN_MSG", "true"), ("PGROUP", "P")],
+            &[
+                ("UNIQ_KEY", "3"),
+                ("TIMER_DELAY_SEC", "9"),
+                ("TIMER_OUT_MS", "1"),
+            ],
+        ],
+    );
+    let sent = client.call(request).await;
+    assert_eq!(sent.code, response_code::SUCCESS, "{sent:?}");
+    let pulled = client.pull("T", 0, 0, "*", 0).await;
+    let stored: Vec<String> = message::records(&pulled.body)
+        .map(|record| {
+            let properties = record.unwrap().properties;
+            let values =
+                own.map(|(name, _)| message::find_property(properties, name).unwrap_or(b"-"));
+            String::from_utf8(values.join(&b' ')).unwrap()
+        })
+        .collect();
+    assert_eq!(stored, ["1 - - own", "2 - - batch", "3 - - batch"]);
+
+    let long = "x".repeat(30_000);
+    for refused in [
+        batch(&[], &[&[("TIMER_DELAY_SEC", "9")]]),
+        batch(&[("long", &long)], &[&[][..]; 200]),
+    ] {
+        assert_eq!(
+            client.call(refused).await.code,
+            response_code::MESSAGE_ILLEGAL
+        );
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_is_consecutive_records_with_an_id_each() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "b", None)).await;
