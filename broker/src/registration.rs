@@ -31,6 +31,7 @@ use broker_core::node::registrar::{
     NamesrvRegistrar, NamesrvRegistrarCommand, NamesrvRegistrarReceiver,
 };
 use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
+use config::broker::GRPC_PORT_FIELD;
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig,
     TopicConfigSerializeWrapper, TopicRouteData,
@@ -895,6 +896,10 @@ impl RegistrationRequest {
         .with_ext("haServerAddr", broker.node.ha_address())
         .with_ext("compressed", "false")
         .with_ext("enableActingMaster", acting.to_string());
+        let command = match config.grpc_server_port {
+            0 => command,
+            port => command.with_ext(GRPC_PORT_FIELD, port.to_string()),
+        };
         let command = if acting {
             let timeout = config.broker_not_active_timeout_millis;
             command.with_ext("heartbeatTimeoutMillis", timeout.to_string())

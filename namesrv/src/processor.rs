@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use config::broker::GRPC_PORT_FIELD;
 use protocol::body::{
     BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
     TopicList, TopicRouteData,
@@ -257,7 +258,18 @@ impl NamesrvRequestProcessor {
                 .get(ORDER_TOPIC_CONFIG, topic)
                 .map(str::to_owned);
         }
-        ok_json(&route)
+        let mut response = ok_json(&route);
+        if command.ext(GRPC_PORT_FIELD).is_some() {
+            let routes = self.state.routes.read();
+            for group in &route.broker_datas {
+                for address in group.broker_addrs.values() {
+                    if let Some(port) = routes.grpc_port(&group.cluster, address) {
+                        response = response.with_ext(address, port.to_string());
+                    }
+                }
+            }
+        }
+        response
     }
 
     fn external_addresses(&self) -> KvNamespace {
@@ -308,6 +320,7 @@ impl NamesrvRequestProcessor {
             broker_addr,
             broker_id: number(command, "brokerId").unwrap_or(0),
             ha_server_addr: text(command, "haServerAddr").unwrap_or_default().to_owned(),
+            grpc_port: number(command, GRPC_PORT_FIELD).and_then(|port| port.try_into().ok()),
             zone: text(command, ZONE_NAME).map(str::to_owned),
             enable_acting_master: command.ext_bool("enableActingMaster"),
             heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis"),

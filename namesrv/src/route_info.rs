@@ -51,6 +51,7 @@ struct BrokerLiveInfo {
     data_version: DataVersion,
     connection: ConnectionId,
     ha_server_addr: String,
+    grpc_port: Option<u16>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,6 +72,8 @@ pub struct BrokerRegistration {
     pub broker_addr: String,
     pub broker_id: i64,
     pub ha_server_addr: String,
+    /// Only our brokers send this field.
+    pub grpc_port: Option<u16>,
     pub zone: Option<String>,
     /// Old brokers do not send this field.
     pub enable_acting_master: Option<bool>,
@@ -282,6 +285,7 @@ impl RouteInfoManager {
             data_version: r.data_version,
             connection: r.connection,
             ha_server_addr: r.ha_server_addr.clone(),
+            grpc_port: r.grpc_port,
         };
         self.live.insert(key.clone(), live);
         if r.filter_servers.is_empty() {
@@ -553,6 +557,15 @@ impl RouteInfoManager {
         }
         route.topic_queue_mapping_by_broker = self.mappings.get(topic).cloned();
         (!route.broker_datas.is_empty()).then_some(route)
+    }
+
+    /// The gRPC port of the broker with this address, if it has registered one.
+    pub fn grpc_port(&self, cluster: &str, addr: &str) -> Option<u16> {
+        let key = BrokerAddrInfo {
+            cluster: cluster.to_owned(),
+            addr: addr.to_owned(),
+        };
+        self.live.get(&key)?.grpc_port
     }
 
     /// The zone of a broker, for the route filter.

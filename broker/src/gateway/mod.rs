@@ -408,8 +408,14 @@ impl grpc::MessagingService for GrpcGateway {
             // Java's client tries the addresses in their order. Others take turns, or use only one.
             let lists_members = from.call.language() == "JAVA";
             let topic = self.user_topic(request.topic)?;
-            let mut message_queues =
-                route::queues(&self.broker, self.way, &topic, lists_members).await?;
+            let mut message_queues = route::queues(
+                &self.broker,
+                self.way,
+                &topic,
+                lists_members,
+                request.endpoints,
+            )
+            .await?;
             // A simple consumer asks one queue after the other, and would wait at each of an empty
             // broker.
             if from
@@ -435,7 +441,8 @@ impl grpc::MessagingService for GrpcGateway {
             let group = group_of(request.group)?;
             // Only the master renews leases, and push consumers ask again every 5 s.
             let topic = self.user_topic(request.topic)?;
-            let queues = route::queues(&self.broker, self.way, &topic, false).await?;
+            let queues =
+                route::queues(&self.broker, self.way, &topic, false, request.endpoints).await?;
             let assigned = route::assigned(queues, self.is_ordered(&group));
             if assigned.is_empty() {
                 return Err(Status::new(code::FORBIDDEN, "no queue can be read"));

@@ -17,7 +17,8 @@ use super::messages;
 /// How clients reach the brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GrpcEndpointMapping {
-    /// The gRPC port of each broker is so far above the port that it has registered.
+    /// If the name servers do not know the gRPC port of a broker, it is taken to be so far above
+    /// its main port.
     pub(super) distance: i32,
     /// Clients cannot reach these addresses. The name servers know others.
     pub(super) is_outside: bool,
@@ -25,17 +26,19 @@ pub(super) struct GrpcEndpointMapping {
 
 /// The queues of a topic on all masters, in an order that does not change. With `lists_members`,
 /// those of this broker's group have the addresses of all its members if it elects its master.
+/// `asked` is where the client says that it connects to.
 pub(super) async fn queues(
     broker: &BrokerState,
     way: GrpcEndpointMapping,
     topic: &str,
     lists_members: bool,
+    asked: Option<Endpoints>,
 ) -> Result<Vec<MessageQueue>, Status> {
     let known = broker.metadata.topics.get(topic);
-    let route = broker.routes.topic_route(topic).await;
-    let route = match (route, &known) {
+    let route = broker.routes.grpc_route(topic).await;
+    let (route, ports) = match (route, &known) {
         (Some(route), _) => route,
-        (None, Some(known)) => Arc::new(own_route(broker, known)),
+        (None, Some(known)) => (Arc::new(own_route(broker, known)), Arc::default()),
         (None, None) => return Err(super::topic_not_found(topic)),
     };
     // Only the brokers that have the topic know its type, and check it.
@@ -51,8 +54,22 @@ pub(super) async fn queues(
     } else {
         None
     };
+    let (config, own) = (broker.node.config(), broker.node.address());
+    // With several addresses or brokers, nobody knows which address leads to which broker.
+    let asked = asked.filter(|asked| {
+        config.use_endpoint_port_from_request
+            && asked.addresses.len() == 1
+            && route.broker_datas.len() == 1
+    });
     let reached = |address: &str| {
-        let inside = grpc_address(address, way.distance)?;
+        let port = if address != own {
+            ports.get(address).copied()
+        } else if asked.is_some() {
+            return asked.clone();
+        } else {
+            Some(config.grpc_server_port)
+        };
+        let inside = grpc_address(address, port, way.distance)?;
         match &outside {
             Some(outside) => endpoints(outside.get(&inside)?),
             None => endpoints(&inside),
@@ -147,10 +164,11 @@ fn of_route(
     queues
 }
 
-/// The gRPC address of a broker with this remoting address.
-fn grpc_address(address: &str, distance: i32) -> Option<String> {
+/// The gRPC address of a broker with this remoting address. `known` is its gRPC port.
+fn grpc_address(address: &str, known: Option<u16>, distance: i32) -> Option<String> {
     let (host, port) = address.rsplit_once(':')?;
-    let port = port.parse::<i32>().ok()?.checked_add(distance)?;
+    let guessed = || port.parse::<i32>().ok()?.checked_add(distance);
+    let port = known.map(i32::from).or_else(guessed)?;
     Some(format!("{host}:{port}"))
 }
 
@@ -219,7 +237,7 @@ mod tests {
             queue_datas: vec![data("b", 1, 2, 6), data("c", 1, 1, 6), data("a", 2, 1, 4)],
             ..TopicRouteData::default()
         };
-        let reached = |address: &str| endpoints(&grpc_address(address, -2_830)?);
+        let reached = |address: &str| endpoints(&grpc_address(address, None, -2_830)?);
         let queues = of_route(&route, "T", None, reached, &[1]);
         let place = |queue: &MessageQueue| {
             let endpoints = queue.broker.as_ref().unwrap().endpoints.as_ref().unwrap();

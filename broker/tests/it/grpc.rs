@@ -30,6 +30,7 @@ use tonic_prost::ProstCodec;
 use crate::accounts;
 
 mod forwarding;
+mod routes;
 mod shared_service;
 mod status_codes;
 

@@ -89,8 +89,9 @@ keys! {
     Privileged important "listenPort" listen_port: u16 = 10911, "main port; the VIP channel port, which serves everything but pulls, is two below it; 0: any free port, without a VIP channel port; a change by request is only registered, and the broker listens where it did until it restarts";
     AtStart "haListenPort" ha_listen_port: u16 = 0, "port for replication to slaves; 0: listenPort + 1, or any free port if listenPort is 0";
     AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "local address to listen on; 0.0.0.0: every address, IPv6 included";
-    AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with upstream's proxy; 0: none; it must have the same distance from listenPort on every broker, see docs/grpc.md";
+    AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with upstream's proxy; 0: none; with Apache's name servers it must have the same distance from listenPort on every broker, see docs/grpc.md";
     AtStart "externalGrpcServerPort" external_grpc_server_port: u16 = 0, "second port for gRPC clients that cannot reach the brokers' own addresses; 0: none; its answers have the addresses of the name servers' KV namespace `EXTERNAL_ADDRESSES`, see docs/grpc.md (RocketCluster's own key)";
+    AtStart "useEndpointPortFromRequest" use_endpoint_port_from_request: bool = false, "for a single broker behind a published port: gRPC clients are told the host and port that they were given, instead of brokerIP1 and grpcServerPort";
     AtStart "httpPort" http_port: u16 = 10913, "port of /livez, /readyz, /startupz and /metrics; 0: none; the default port is released if another server needs it (RocketCluster's own key)";
     Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "most series of one metric in /metrics; the metric rocketmq_broker_series_left_out counts the others";
     AtStart "tlsConfigFile" tls_config_file: String = String::new(), "file with the settings of TLS under upstream's names (tls.server.mode and others); empty: /etc/rocketmq/tls.properties if it exists (RocketCluster's own key)";
@@ -234,6 +235,11 @@ keys! {
     AtStart "authorizationWhitelist" authorization_whitelist: String = String::new(), "request codes that need no permission, separated by commas";
     AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "at each start, create a user for every account of plain_acl.yml that has none yet";
 }
+
+/// A header field of our own. In a registration it has the broker's gRPC port. In a request for a
+/// route it asks for these ports, which the response has in fields with the brokers' addresses as
+/// their names.
+pub const GRPC_PORT_FIELD: &str = "grpcServerPort";
 
 /// Keys with an old and a new name: `(old, new)`. `mapedFileSize…` is not among them: no release
 /// since 4.6 reads it, so an older broker that gets the store back would refuse files of that size.

@@ -3,9 +3,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use config::broker::GRPC_PORT_FIELD;
 use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
 use protocol::constants::EXTERNAL_ADDRESSES;
+use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::RemotingClient;
 
 /// Limit of the wait for a name server. Clients give up after 3 s.
@@ -17,8 +19,11 @@ const REGISTRATION_TIME: Duration = Duration::from_secs(2);
 /// Limit of remembered routes.
 const MAX_ROUTES: usize = 10_000;
 
+/// The gRPC ports that brokers have registered, by their addresses.
+type GrpcPortMap = Arc<BTreeMap<String, u16>>;
+
 /// A route, and when it was asked for.
-type CachedRoute = (Instant, Arc<TopicRouteData>);
+type CachedRoute = (Instant, (Arc<TopicRouteData>, GrpcPortMap));
 
 /// Addresses of brokers for clients outside, by those inside.
 type ExternalAddressMap = Arc<BTreeMap<String, String>>;
@@ -64,21 +69,25 @@ impl TopicRouteCache {
     /// The brokers and queues of a topic; `None` if there is no such topic. If no name server
     /// answers, the last known route is returned.
     pub async fn topic_route(&self, topic: &str) -> Option<Arc<TopicRouteData>> {
+        Some(self.grpc_route(topic).await?.0)
+    }
+
+    /// The same with the gRPC ports of these brokers. Apache's name servers know none.
+    pub async fn grpc_route(&self, topic: &str) -> Option<(Arc<TopicRouteData>, GrpcPortMap)> {
         let known = self.known.lock().get(topic).cloned();
         if let Some((asked, route)) = &known
             && asked.elapsed() < ROUTE_TTL
             && *asked >= *self.valid_from.lock()
         {
-            return Some(Arc::clone(route));
+            return Some(route.clone());
         }
-        match self.admin().topic_route(topic).await {
+        match self.fetch(topic).await {
             Ok(Some(route)) => {
-                let route = Arc::new(route);
                 let mut known = self.known.lock();
                 if known.len() >= MAX_ROUTES {
                     known.clear();
                 }
-                known.insert(topic.into(), (Instant::now(), Arc::clone(&route)));
+                known.insert(topic.into(), (Instant::now(), route.clone()));
                 Some(route)
             }
             Ok(None) => {
@@ -90,6 +99,41 @@ impl TopicRouteCache {
                 known.map(|(_, route)| route)
             }
         }
+    }
+
+    /// Asks the name servers in turn, until one answers.
+    async fn fetch(
+        &self,
+        topic: &str,
+    ) -> Result<Option<(Arc<TopicRouteData>, GrpcPortMap)>, String> {
+        let admin = self.admin();
+        let request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
+            .with_ext("topic", topic)
+            .with_ext("acceptStandardJsonOnly", "true")
+            .with_ext(GRPC_PORT_FIELD, "true");
+        let mut failure = String::new();
+        for address in admin
+            .name_server_addresses()
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            match admin.call(&address.to_string(), request.clone()).await {
+                Ok(response) => {
+                    let route =
+                        json::from_slice(&response.body).map_err(|error| error.to_string())?;
+                    let ports = response
+                        .ext_fields
+                        .iter()
+                        .filter_map(|(address, port)| Some((address.clone(), port.parse().ok()?)));
+                    return Ok(Some((Arc::new(route), Arc::new(ports.collect()))));
+                }
+                Err(error) if error.code() == Some(response_code::TOPIC_NOT_EXIST) => {
+                    return Ok(None);
+                }
+                Err(error) => failure = error.to_string(),
+            }
+        }
+        Err(failure)
     }
 
     /// The addresses that clients outside of the brokers' network use instead of those in routes.
