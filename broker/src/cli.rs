@@ -16,7 +16,7 @@ use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAM
 
 use crate::broker::Broker;
 use crate::messaging::group_commit;
-use crate::proxy_config::ProxyConfig;
+use crate::proxy_config::{DEFAULT_GRPC_PORT, ProxyConfig};
 
 /// Exit code for wrong options.
 const EXIT_USAGE: u8 = 2;
@@ -101,12 +101,15 @@ fn init_logging() {
         .try_init();
 }
 
-/// Loads the configuration: defaults < file < environment < flags.
+/// Loads the configuration: defaults < file < the proxy's file < environment < flags.
 fn load(
     options: &BrokerArgs,
-    properties: &JvmSystemProperties,
+    line: &LauncherArgs,
+    proxy: &ProxyConfig,
 ) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
+    let properties = &line.properties;
     let mut config = BrokerConfig {
+        grpc_server_port: if line.has_proxy { DEFAULT_GRPC_PORT } else { 0 },
         store_path_root_dir: config::broker::default_store_path(properties.variable("HOME")),
         ..BrokerConfig::default()
     };
@@ -126,6 +129,7 @@ fn load(
         hash = config::properties::config_hash(&bytes);
         warnings = config.apply_file(path, &bytes)?;
     }
+    proxy.apply(&mut config)?;
     for (name, key) in DISK_RATIOS {
         if let Some(fraction) = properties.get(name) {
             let percent = fraction
@@ -191,9 +195,12 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     options.config = options.config.or_else(|| proxy.broker_config.clone());
     let options = &options;
     let (config, hash, warnings) =
-        load(options, &line.properties).map_err(|error| with_source(error, options))?;
+        load(options, line, &proxy).map_err(|error| with_source(error, options))?;
     check_properties(&line.properties, &config)?;
     proxy.check(&config)?;
+    if let Some(warning) = proxy.warning() {
+        eprintln!("warning: {warning}");
+    }
     for warning in warnings {
         if options.strict {
             return Err(config::broker::ConfigError::Unknown(warning).into());
@@ -212,6 +219,7 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     }
     settings.config_hash = hash;
     settings.tls_options = line.properties.tls();
+    proxy.apply_certificate(&mut settings)?;
     settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
     settings.config_path.clone_from(&options.config);
     settings.http_port_by_default = key_source("httpPort", options).is_none();
@@ -230,10 +238,10 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start threads")?;
-    runtime.block_on(serve(settings))
+    runtime.block_on(serve(settings, line.has_proxy))
 }
 
-async fn serve(settings: BrokerSettings) -> anyhow::Result<()> {
+async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     // This comes before the long part of the start, so that an early signal also leads to an
     // orderly stop.
@@ -246,6 +254,10 @@ async fn serve(settings: BrokerSettings) -> anyhow::Result<()> {
     };
     let broker = started?;
     println!("{}", boot_line(&broker));
+    if has_proxy {
+        // Scripts wait for this line of upstream's proxy, too.
+        println!("rocketmq-proxy startup successfully");
+    }
     tokio::select! {
         _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
         _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),

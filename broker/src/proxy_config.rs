@@ -1,20 +1,46 @@
-//! The keys of `rmq-proxy.json`, the file of upstream's proxy, that must not be ignored: the path
-//! of `broker.conf`, which names the store, and those that ask for protection.
+//! `rmq-proxy.json`, the file of upstream's proxy. The broker serves gRPC itself, so each key
+//! counts for the broker, or is named in a warning, or ends the start if protection would be lost.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use config::broker::BrokerConfig;
+use broker_core::node::settings::BrokerSettings;
+use config::broker::{BrokerConfig, ConfigError, ConfigSource};
 use config::jvm_args::LauncherArgs;
 use config::system_properties::PROXY_CONFIG;
 use protocol::json;
 use serde_json::Value;
 
+/// The gRPC port of a broker that is started with a proxy.
+pub(crate) const DEFAULT_GRPC_PORT: u16 = 8081;
+/// Keys that `broker.conf` has, too. The values of this file win.
+const BROKER_KEYS: &[&str] = &[
+    "namesrvAddr",
+    "grpcServerPort",
+    "useEndpointPortFromRequest",
+    "enableTopicMessageTypeCheck",
+];
+/// The other keys that are read. `rocketMQClusterName` only tells a proxy where its own topics are.
+const OTHER_KEYS: &[&str] = &[
+    "rocketMQClusterName",
+    "proxyMode",
+    "brokerConfigPath",
+    "enableACL",
+    "authenticationEnabled",
+    "authorizationEnabled",
+    "tlsTestModeEnable",
+    "tlsCertPath",
+    "tlsKeyPath",
+    "tlsKeyPassword",
+];
+
 /// Upstream's `ProxyConfig` and `AuthConfig`. Empty if the command line does not ask for a proxy.
 #[derive(Default)]
 pub(crate) struct ProxyConfig {
     path: PathBuf,
+    /// The directory `conf` of upstream's installation.
+    conf: PathBuf,
     keys: Value,
     /// The `broker.conf` that upstream reads if no option names one.
     pub(crate) broker_config: Option<PathBuf>,
@@ -49,17 +75,97 @@ impl ProxyConfig {
             Some(named) => Some(named.into()),
             None => Some(conf.join("broker.conf")).filter(|default| default.exists()),
         };
+        let mode = line.proxy_mode.as_deref().or(keys["proxyMode"].as_str());
+        ensure!(
+            !line.is_mqproxy || mode.is_some_and(|mode| mode.eq_ignore_ascii_case("local")),
+            "there is no proxy in cluster mode, because brokers serve gRPC themselves: remove this process, start each broker with --enable-proxy, and give clients the port {DEFAULT_GRPC_PORT} of a broker. `mqproxy -pm local` starts such a broker"
+        );
         Ok(Self {
             path,
+            conf,
             keys,
             broker_config,
         })
     }
 
+    /// The value of a key as text, unless it is missing or empty.
+    fn get(&self, key: &str) -> Option<String> {
+        match &self.keys[key] {
+            Value::Null => None,
+            Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),
+            other => Some(other.to_string()),
+        }
+    }
+
+    /// Sets the keys that the broker has, too.
+    pub(crate) fn apply(&self, broker: &mut BrokerConfig) -> Result<(), ConfigError> {
+        for key in BROKER_KEYS {
+            if let Some(value) = self.get(key) {
+                broker.set(ConfigSource::Flag("-pc"), key, &value)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A sentence that names the keys without effect, if there are any.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let keys = self.keys.as_object()?.keys().map(String::as_str);
+        let unused: Vec<&str> = keys
+            .filter(|key| !BROKER_KEYS.contains(key) && !OTHER_KEYS.contains(key))
+            .collect();
+        (!unused.is_empty()).then(|| {
+            format!(
+                "{}: these keys have no effect here: {}",
+                self.path.display(),
+                unused.join(" ")
+            )
+        })
+    }
+
+    /// Gives the broker the certificate of this file. Fails if it has another one, because all
+    /// ports share it.
+    pub(crate) fn apply_certificate(&self, broker: &mut BrokerSettings) -> anyhow::Result<()> {
+        if !self
+            .get("tlsTestModeEnable")
+            .is_some_and(|value| value.eq_ignore_ascii_case("false"))
+        {
+            return Ok(());
+        }
+        let file = |key, default| {
+            self.get(key)
+                .unwrap_or_else(|| self.conf.join(default).display().to_string())
+        };
+        let certificate = file("tlsCertPath", "tls/rocketmq.crt");
+        let (own, _) = broker.tls_settings()?;
+        ensure!(
+            own.test_mode || own.server.certificate == Some(PathBuf::from(&certificate)),
+            "{}: tlsCertPath differs from tls.server.certPath, but all ports have one certificate: remove tlsTestModeEnable from this file",
+            self.path.display()
+        );
+        if own.test_mode {
+            broker.tls_options.extend(
+                [
+                    ("tls.test.mode.enable", "false".to_owned()),
+                    ("tls.server.certPath", certificate),
+                    ("tls.server.keyPath", file("tlsKeyPath", "tls/rocketmq.key")),
+                    (
+                        "tls.server.keyPassword",
+                        self.get("tlsKeyPassword").unwrap_or_default(),
+                    ),
+                ]
+                .map(|(key, value)| (key.to_owned(), value)),
+            );
+        }
+        Ok(())
+    }
+
     /// Fails if the file asks for protection that the broker would not give.
     pub(crate) fn check(&self, broker: &BrokerConfig) -> anyhow::Result<()> {
         let path = self.path.display();
-        let is = |key: &str, value: &str| self.keys[key].to_string().trim_matches('"') == value;
+        let is_on = |key| {
+            self.get(key)
+                .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        };
         let authenticates = broker.acl_enable || broker.authentication_enabled;
         let authorizes = broker.acl_enable || broker.authorization_enabled;
         for (key, broker_key, is_given) in [
@@ -72,14 +178,10 @@ impl ProxyConfig {
             ("authorizationEnabled", "authorizationEnabled", authorizes),
         ] {
             ensure!(
-                is_given || !is(key, "true"),
+                is_given || !is_on(key),
                 "{path}: {key} has no effect in this file: set {broker_key}=true in broker.conf"
             );
         }
-        ensure!(
-            broker.grpc_server_port == 0 || !is("tlsTestModeEnable", "false"),
-            "{path}: the certificate of this file is not used: set tls.server.certPath and tls.server.keyPath, and remove tlsTestModeEnable"
-        );
         Ok(())
     }
 }

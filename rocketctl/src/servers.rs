@@ -28,7 +28,7 @@ impl MulticallProgram {
         match name.to_str()? {
             "mqnamesrv" => Some(Self::NameServer),
             "mqcontroller" => Some(Self::Controller),
-            "mqbroker" => Some(Self::Broker),
+            "mqbroker" | "mqproxy" => Some(Self::Broker),
             "mqshutdown" => Some(Self::Shutdown),
             "mqadmin" | "admin" => Some(Self::Admin),
             "kubectl-rocket" => Some(Self::Plugin),

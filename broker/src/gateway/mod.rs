@@ -297,8 +297,9 @@ impl GrpcGateway {
                 session.add_publication(principal, &topic_of(Some(topic))?);
             }
             session.heartbeat(principal).await?;
-            publishing.max_body_size = self.broker.node.config().max_message_size;
-            publishing.validate_message_type = true;
+            let config = self.broker.node.config();
+            publishing.max_body_size = config.max_message_size;
+            publishing.validate_message_type = config.enable_topic_message_type_check;
             settings.backoff_policy = Some(producer_backoff());
         } else if let Some(subscription) = &mut settings.subscription {
             let group = group_of(subscription.group.clone())?;

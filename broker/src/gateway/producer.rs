@@ -253,7 +253,7 @@ impl GrpcGateway {
             is_forwarded: false,
         })?;
         if let Some(topic) = self.broker.metadata.topics.get(&request.topic) {
-            check_type(&topic, message_type::DELAY)?;
+            check_type(&self.broker.node.config(), &topic, message_type::DELAY)?;
         }
         let message_id = match self.master_link(&session, ForwardPolicy::Always).await? {
             None => recall(&self.broker, request).await?,
@@ -290,13 +290,15 @@ fn check_batch(messages: &[Message]) -> Result<(), Status> {
 
 /// Fails if the topic does not take messages of this [`message_type`].
 #[inline]
-fn check_type(topic: &Topic, kind: i32) -> Result<(), Status> {
+fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Status> {
     let attribute = topic
         .config
         .attributes
         .get("message.type")
         .map(String::as_str);
-    if messages::accepted_message_types(attribute).contains(&kind) {
+    if messages::accepted_message_types(attribute).contains(&kind)
+        || !config.enable_topic_message_type_check
+    {
         return Ok(());
     }
     let (name, kind) = (topic.name(), attribute.unwrap_or("NORMAL"));
@@ -324,7 +326,7 @@ pub(super) fn check_message(
 ) -> Result<ValidatedGrpcMessage, Status> {
     let max_body = usize::try_from(config.max_message_size).unwrap_or(0);
     let mut sent = messages::validate_message(topic.name(), message, max_body, properties)?;
-    check_type(topic, sent.kind)?;
+    check_type(config, topic, sent.kind)?;
     if sent.born_timestamp == 0 {
         sent.born_timestamp = broker.node.clock.now_ms();
     }

@@ -43,11 +43,11 @@ pub(super) async fn queues(
     };
     // Only the brokers that have the topic know its type, and check it.
     let attribute = match &known {
-        Some(known) => {
+        Some(known) if broker.node.config().enable_topic_message_type_check => {
             let attributes = &known.config.attributes;
             attributes.get("message.type").map(String::as_str)
         }
-        None => Some("MIXED"),
+        _ => Some("MIXED"),
     };
     let outside = if way.is_outside {
         Some(broker.routes.external_addresses().await)

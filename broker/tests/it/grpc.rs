@@ -32,6 +32,7 @@ use crate::accounts;
 mod forwarding;
 mod routes;
 mod shared_service;
+mod start_lines;
 mod status_codes;
 
 #[derive(Clone)]

@@ -123,3 +123,58 @@ fn the_file_of_the_proxy_names_the_file_of_the_broker_and_may_ask_for_protection
         "cannot read typo.json",
     );
 }
+
+#[test]
+fn the_keys_of_the_proxy_count_or_are_named() {
+    let run_with = |args, proxy| {
+        run(
+            args,
+            &[],
+            &[("p.json", proxy), ("b.conf", "grpcServerPort=1")],
+        )
+    };
+    for (args, proxy, line) in [
+        ("-p", "{}", "grpcServerPort=0\n"),
+        ("-p --enable-proxy", "{}", "grpcServerPort=8081\n"),
+        ("-p --enable-proxy -c b.conf", "{}", "grpcServerPort=1\n"),
+        (
+            "-p -c b.conf -pc p.json",
+            r#"{"grpcServerPort": 2}"#,
+            "grpcServerPort=2\n",
+        ),
+        ("sh mqproxy -p -pm LOCAL", "{}", "grpcServerPort=8081\n"),
+        (
+            "mqproxy -p -pc p.json",
+            r#"{"proxyMode": "local", "namesrvAddr": "a:1"}"#,
+            "namesrvAddr=a:1\n",
+        ),
+    ] {
+        assert_contains(&run_with(args, proxy).unwrap(), line);
+    }
+    let certificate = r#"{"tlsTestModeEnable": false, "tlsCertPath": "proxy.crt"}"#;
+    for (args, proxy, said) in [
+        (
+            "sh mqproxy -n a:1",
+            "{}",
+            "start each broker with --enable-proxy",
+        ),
+        (
+            "-pc p.json",
+            r#"{"grpcServerPort": "x"}"#,
+            "expected a port",
+        ),
+        (
+            "-pc p.json",
+            r#"{"remotingListenPort": 1}"#,
+            "no effect here: remotingListenPort",
+        ),
+        ("-pc p.json", certificate, "cannot read proxy.crt"),
+        (
+            "-pc p.json -Dtls.server.certPath=other.crt",
+            certificate,
+            "one certificate",
+        ),
+    ] {
+        assert_contains(&run_with(args, proxy).unwrap_err(), said);
+    }
+}

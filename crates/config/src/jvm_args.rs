@@ -6,8 +6,8 @@
 //! for each argument without effect. An unknown option is still an error, because it may be a
 //! misspelled `-c`.
 
-use std::ffi::OsString;
-use std::path::PathBuf;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
 
 use crate::system_properties::{self, JvmSystemProperties};
 
@@ -24,6 +24,10 @@ pub struct LauncherArgs {
     pub has_proxy: bool,
     /// The file of that proxy, if an option names one.
     pub proxy_config: Option<PathBuf>,
+    /// Whether the line starts `mqproxy`, which has a broker only in the mode `local`.
+    pub is_mqproxy: bool,
+    /// The mode of the proxy, if an option names one.
+    pub proxy_mode: Option<String>,
 }
 
 /// Options that are followed by a value.
@@ -45,7 +49,12 @@ const JVM_OPTION_PREFIXES: &[&str] = &["-X", "-D", "-javaagent", "-agent", "-ea"
 const JVM_FLAGS: &[&str] = &["-server", "-client"];
 const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 
-const NO_PROXY: &str = "the proxy is not served: clients with the gRPC protocol (port 8081) cannot connect, those with the remoting protocol can";
+/// Whether this word names the start script of the proxy.
+fn is_mqproxy(word: &OsStr) -> bool {
+    Path::new(word)
+        .file_name()
+        .is_some_and(|name| name == "mqproxy")
+}
 
 /// Splits the arguments of a command line, beginning with the program's name. `variable` reads the
 /// environment.
@@ -65,6 +74,8 @@ pub fn read(
     };
     let mut words = words.into_iter();
     line.args.extend(words.next());
+    line.is_mqproxy = line.args.first().is_some_and(|name| is_mqproxy(name));
+    line.has_proxy = line.is_mqproxy;
     let mut words = words
         .flat_map(split_options)
         .map(with_two_dashes)
@@ -84,15 +95,16 @@ pub fn read(
             line.args.extend(words.next().map(unquoted));
         } else if text == "--enable-proxy" {
             line.has_proxy = true;
-            line.warnings.push(format!("{text}: {NO_PROXY}"));
+        } else if !text.starts_with('-') && is_mqproxy(&word) {
+            (line.has_proxy, line.is_mqproxy) = (true, true);
         } else if is(PROXY_OPTIONS) {
             let value = words.next().unwrap_or_default();
             line.has_proxy = true;
             if is(&["-pc", "--proxyConfigPath"]) {
-                line.proxy_config = Some(path(value.clone(), &variable).into());
+                line.proxy_config = Some(path(value, &variable).into());
+            } else {
+                line.proxy_mode = Some(unquoted(value).to_string_lossy().into_owned());
             }
-            let value = value.to_string_lossy();
-            line.warnings.push(format!("{text} {value}: {NO_PROXY}"));
         } else if line.properties.add("command line", &text)? {
             continue;
         } else if begins(JVM_OPTION_PREFIXES) || is(JVM_FLAGS) || is(JVM_OPTIONS_WITH_VALUE) {
@@ -275,15 +287,11 @@ mod tests {
                 &[],
             ),
             (&["-n", "'a:9876;b:9876'", "-c", "\"b.conf\""], BOTH, &[]),
-            (
-                &["--enable-proxy", "-c", "b.conf"],
-                FILE,
-                &["proxy is not served"],
-            ),
+            (&["--enable-proxy", "-c", "b.conf"], FILE, &[]),
             (
                 &["-pc", "rmq-proxy.json", "-pm", "local", "-bc", "b.conf"],
                 FILE,
-                &["-pc rmq-proxy.json: the proxy", "-pm local"],
+                &[],
             ),
             (
                 &[

@@ -545,15 +545,20 @@ impl BrokerSettings {
         }
     }
 
-    /// Reads the certificates. Warnings are logged.
-    pub fn tls(&self) -> Result<Arc<TlsContext>, tls::TlsSetupError> {
+    /// Reads the settings of TLS. Also returns warnings for the user.
+    pub fn tls_settings(&self) -> Result<(tls::TlsSettings, Vec<String>), tls::TlsSetupError> {
         let file = &self.raw.tls_config_file;
         let file = (!file.is_empty()).then(|| Path::new(file));
         let mut options = self.tls_options.clone();
         if self.raw.use_tls {
             options.push(("tls.enable".to_owned(), "true".to_owned()));
         }
-        let (settings, warnings) = tls::TlsSettings::read(file, &options)?;
+        tls::TlsSettings::read(file, &options)
+    }
+
+    /// Reads the certificates. Warnings are logged.
+    pub fn tls(&self) -> Result<Arc<TlsContext>, tls::TlsSetupError> {
+        let (settings, warnings) = self.tls_settings()?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
