@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use broker_core::node::settings::BrokerSettings;
@@ -23,6 +24,10 @@ const EXIT_USAGE: u8 = 2;
 /// Stack size of the threads that serve connections. It is small to save memory, and their calls
 /// are not deep.
 const WORKER_STACK_BYTES: usize = 1024 * 1024;
+
+/// Longest delay of the line with "boot success". What the broker waits for, a name server or a
+/// slave, may be started only after that line.
+const BOOT_LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The RocketMQ broker.
 #[derive(Debug, Parser)]
@@ -253,18 +258,42 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
         _ = interrupt.recv() => return Ok(()),
     };
     let broker = started?;
-    println!("{}", boot_line(&broker));
-    if has_proxy {
-        // Scripts wait for this line of upstream's proxy, too.
-        println!("rocketmq-proxy startup successfully");
-    }
+    let announce = async {
+        wait_until_serving(&broker).await;
+        println!("{}", boot_line(&broker));
+        if has_proxy {
+            // Scripts wait for this line of upstream's proxy, too.
+            println!("rocketmq-proxy startup successfully");
+        }
+        std::future::pending::<()>().await;
+    };
     tokio::select! {
+        () = announce => {}
         _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
         _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
     }
     broker.shutdown().await;
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Waits until clients can find the broker. A master registers only when it takes sends.
+async fn wait_until_serving(broker: &Broker) {
+    let node = &broker.state.node;
+    let config = node.config();
+    // An election needs the other members, which scripts start one after the other.
+    if config.namesrv_addr.is_empty()
+        || config.enable_dleger_commit_log
+        || config.enable_controller_mode
+    {
+        return;
+    }
+    let registered = tokio::time::timeout(BOOT_LINE_TIMEOUT, node.registrar.wait_registered());
+    if registered.await.is_err()
+        && let Err(reason) = broker.ready()
+    {
+        tracing::warn!("the broker has started, but does not serve yet: {reason}");
+    }
 }
 
 /// Upstream's line after the start; scripts wait for "boot success".

@@ -133,6 +133,21 @@ impl NamesrvRegistrar {
         let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, settled).await;
     }
 
+    /// Waits until a name server has accepted a registration, and the others have, too, unless
+    /// there is an error.
+    pub async fn wait_registered(&self) {
+        loop {
+            let moved = self.state.moved.notified();
+            let registered = self.state.registered();
+            if registered > 0
+                && (registered == self.state.known() || self.state.last_error().is_some())
+            {
+                return;
+            }
+            moved.await;
+        }
+    }
+
     /// Reports that a send has created this topic. It is then created on every other master of the
     /// cluster, too.
     pub fn created_by_send(&self, topic: TopicConfig) {

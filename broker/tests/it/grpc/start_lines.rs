@@ -62,3 +62,34 @@ async fn a_broker_with_a_proxy_serves_grpc_as_the_file_of_the_proxy_says() {
     broker.kill().await.unwrap();
     names.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_boot_success_the_broker_is_registered_and_takes_a_message() {
+    let home = tempfile::tempdir().unwrap();
+    let names = name_server(home.path()).await;
+    let far = harness::proxy::FaultProxy::start([127, 0, 0, 1].into(), names.address())
+        .await
+        .unwrap();
+    far.set_both(harness::proxy::NetworkFaults {
+        delay: Duration::from_millis(100),
+        ..Default::default()
+    });
+    let (args, port) = (format!("-n {}", far.address()), free_port());
+    let mut broker = start(home.path(), &args, port, "boot success").await;
+
+    let admin = AdminClient::new(
+        RemotingClient::new(ClientConfig::default()),
+        names.address().to_string(),
+    );
+    assert_eq!(
+        admin.cluster_info().await.unwrap().broker_addr_table.len(),
+        1
+    );
+    let send = harness::send_request("T", 0, 1, "", b"x");
+    admin
+        .call(&format!("127.0.0.1:{port}"), send)
+        .await
+        .unwrap();
+    broker.kill().await.unwrap();
+    names.shutdown().await;
+}
