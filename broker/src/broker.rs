@@ -882,8 +882,12 @@ fn load_accounts(
             "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
         );
     }
-    // With both, the accounts become users.
-    let acl = if raw.acl_enable && !raw.authentication_enabled {
+    if raw.acl_enable && !raw.uses_plain_acl() && !raw.migrate_auth_from_v1_enabled {
+        tracing::warn!(
+            "aclEnable has no effect beside authenticationEnabled=true: the accounts of plain_acl.yml cannot sign in, and permissions are checked only with authorizationEnabled=true. Set migrateAuthFromV1Enabled=true to make users of the accounts"
+        );
+    }
+    let acl = if raw.uses_plain_acl() {
         Some(Arc::new(PlainAcl::open(&settings.acl_dir())?))
     } else {
         None

@@ -182,7 +182,7 @@ fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> 
         properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),
         "-D{NAMESRV_DOMAIN} is not supported: set namesrvAddr"
     );
-    let reads_accounts = config.acl_enable || config.migrate_auth_from_v1_enabled;
+    let reads_accounts = config.uses_plain_acl() || config.migrate_auth_from_v1_enabled;
     for (name, default) in ACL_PATHS {
         ensure!(
             !reads_accounts

@@ -167,9 +167,17 @@ impl ProxyConfig {
                 .is_some_and(|value| value.eq_ignore_ascii_case("true"))
         };
         let authenticates = broker.acl_enable || broker.authentication_enabled;
-        let authorizes = broker.acl_enable || broker.authorization_enabled;
+        let authorizes = broker.uses_plain_acl() || broker.authorization_enabled;
         for (key, broker_key, is_given) in [
-            ("enableACL", "aclEnable", authorizes),
+            (
+                "enableACL",
+                if broker.authentication_enabled {
+                    "authorizationEnabled"
+                } else {
+                    "aclEnable"
+                },
+                authorizes,
+            ),
             (
                 "authenticationEnabled",
                 "authenticationEnabled",

@@ -263,6 +263,26 @@ async fn only_a_super_user_changes_keys_that_need_a_restart() {
     rig.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_are_checked_if_the_switch_for_accounts_is_left_over() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(BrokerConfig {
+        acl_enable: true,
+        ..secured(small_config(directory.path()))
+    })
+    .await;
+    let request = || RemotingCommand::request(code::GET_BROKER_CONFIG);
+    assert_eq!(
+        refusal(&client(&broker, "root", "first"), request()).await,
+        ""
+    );
+    assert_ne!(
+        refusal(&client(&broker, "root", "wrong"), request()).await,
+        ""
+    );
+    broker.shutdown().await;
+}
+
 /// Keeps the requests that it gets.
 #[derive(Default)]
 struct RecordingNameServer(parking_lot::Mutex<Vec<RemotingCommand>>);

@@ -1006,6 +1006,11 @@ impl BrokerConfig {
         Ok(())
     }
 
+    /// Whether the accounts of `plain_acl.yml` are in force. The users of 5.3 replace them.
+    pub fn uses_plain_acl(&self) -> bool {
+        self.acl_enable && !self.authentication_enabled
+    }
+
     /// Every key with its current value, sorted by name.
     pub fn values(&self) -> BTreeMap<&'static str, String> {
         KEYS.iter().map(|k| (k.name, k.value(self))).collect()

@@ -159,13 +159,6 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
             "controllerAddr must have the addresses in controllerDLegerPeers of the name servers",
         ),
         (
-            "aclEnable",
-            config.acl_enable
-                && config.authentication_enabled
-                && !config.migrate_auth_from_v1_enabled,
-            "with authenticationEnabled=true, the accounts of plain_acl.yml have no effect. Set migrateAuthFromV1Enabled=true to make users of them, or aclEnable=false",
-        ),
-        (
             "authorizationEnabled",
             config.authorization_enabled && !config.authentication_enabled,
             "without authenticationEnabled=true, clients could claim to be any user",
