@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, Redacted, keys};
 use crate::properties::{self, Properties};
+use crate::upstream_defaults::UPSTREAM_DEFAULTS;
 
 const MAX_I32: i64 = i32::MAX as i64;
 
@@ -302,6 +303,7 @@ pub const TUNING: &[&str] = &[
     "cleanOfflineBrokerInterval",
     "cleanRocksDBDirtyCQIntervalMin",
     "cleanSwapedMapInterval",
+    "clientCallbackExecutorThreads",
     "coldDataScanEnable",
     "commercialBaseCount",
     "commercialSizePerMsg",
@@ -949,6 +951,7 @@ impl BrokerConfig {
             source,
         })?;
         let mut warnings = Vec::new();
+        let mut at_default = Vec::new();
         for property in properties.iter() {
             let from = ConfigSource::File(path.to_owned(), property.line);
             let applied = self.set(from.clone(), &property.key, &property.value);
@@ -973,7 +976,25 @@ impl BrokerConfig {
                 });
                 continue;
             }
-            if applied? == SetConfigKeyOutcome::Unknown {
+            if applied? != SetConfigKeyOutcome::Unknown {
+                continue;
+            }
+            if UPSTREAM_DEFAULTS.contains(&(property.key.as_str(), property.value.trim())) {
+                at_default.push(property);
+            } else if UPSTREAM_DEFAULTS
+                .iter()
+                .any(|(key, _)| *key == property.key)
+            {
+                warnings.push(BrokerConfigWarning {
+                    from,
+                    key: property.key.clone(),
+                    nearest: None,
+                    instead: Some(format!(
+                        "{}: this key of Apache's broker has no effect here",
+                        property.key
+                    )),
+                });
+            } else {
                 let known = KEYS
                     .iter()
                     .map(|k| k.name)
@@ -985,6 +1006,14 @@ impl BrokerConfig {
                     instead: None,
                 });
             }
+        }
+        if let Some(first) = at_default.first() {
+            warnings.push(BrokerConfigWarning {
+                from: ConfigSource::File(path.to_owned(), first.line),
+                key: first.key.clone(),
+                nearest: None,
+                instead: Some(format!("keys of Apache's broker that have their defaults and no effect here: {}, beginning with {}", at_default.len(), first.key)),
+            });
         }
         Ok(warnings)
     }

@@ -17,3 +17,4 @@ pub mod key;
 pub mod namesrv;
 pub mod properties;
 pub mod system_properties;
+mod upstream_defaults;

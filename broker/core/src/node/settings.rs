@@ -787,6 +787,20 @@ mod tests {
     }
 
     #[test]
+    fn keys_that_upstream_wrote_back_with_their_defaults_are_one_warning() {
+        let (_, warnings) = read(
+            "appendAckAsync=false\ntransRocksDBEnable=true\ncombineCQLoadingCQTypes=default;defaultRocksDB\nsocksProxyConfig={}\n",
+        );
+        assert_eq!(
+            warnings,
+            [
+                "broker.conf:2: transRocksDBEnable: this key of Apache's broker has no effect here",
+                "broker.conf:1: keys of Apache's broker that have their defaults and no effect here: 3, beginning with appendAckAsync",
+            ]
+        );
+    }
+
+    #[test]
     fn a_value_that_cannot_be_read_names_file_line_key_and_what_was_expected() {
         assert_eq!(
             refusal("# c\nlistenPort=ten\n"),
