@@ -380,6 +380,7 @@ impl Broker {
             memory: memory.clone(),
             authenticates: authorizer.is_some(),
             tls: Some(Arc::clone(&self.state.node.tls)),
+            proxy_protocol: Some(self.state.node.settings.trusted_proxies.clone()),
             ..defaults
         };
         let service = Arc::new(RequestDispatcher {

@@ -108,6 +108,7 @@ impl ControllerServer {
             .map_err(|error| failed(format!("cannot start a thread: {error}")))?;
         let server = ServerConfig {
             authenticates: server.authenticates || !settings.accounts.is_empty(),
+            proxy_protocol: None,
             ..server.clone()
         };
         let service = Arc::new(ControllerPortService(Arc::clone(&processor)));

@@ -9,6 +9,7 @@ use config::namesrv::NamesrvConfig;
 use memory::MemoryBudget;
 use remoting::http::{self, HealthCheck};
 use remoting::listen;
+use remoting::proxy_protocol::InvalidProxyAddress;
 use remoting::server::{ServerConfig, serve};
 use remoting::tls::{self, TlsContext};
 use tokio::net::TcpListener;
@@ -29,6 +30,8 @@ use crate::state::NamesrvState;
 pub enum NamesrvStartError {
     #[error("bindAddress: expected an IP address, found `{0}`")]
     BindAddress(String),
+    #[error("proxyProtocolTrustedAddresses: {0}")]
+    TrustedProxies(#[from] InvalidProxyAddress),
     #[error("cannot listen on {address} ({purpose}): {source}")]
     Listen {
         address: SocketAddr,
@@ -120,6 +123,7 @@ impl NameServer {
             max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
             idle: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
             tls: Some(Arc::clone(&tls)),
+            proxy_protocol: Some(config.proxy_protocol_trusted_addresses.parse()?),
             ..defaults
         };
         let kv = KvConfigManager::load(&config.kv_config_path)?;

@@ -55,7 +55,7 @@ pub struct GrpcServerLimits {
 }
 
 /// Serves connections until `stop` is cancelled. `accept` may encrypt a new connection, or refuse
-/// it.
+/// it. It gets the peer's address, and returns that of the client.
 pub async fn serve<S, A, F, IO>(
     listener: TcpListener,
     accept: A,
@@ -64,8 +64,8 @@ pub async fn serve<S, A, F, IO>(
     stop: CancellationToken,
 ) where
     S: MessagingService,
-    A: Fn(TcpStream) -> F,
-    F: Future<Output = Option<IO>> + Send + 'static,
+    A: Fn(TcpStream, SocketAddr) -> F,
+    F: Future<Output = Option<(IO, SocketAddr)>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut connections = ConnectionTaskSet::new(limits.connections);
@@ -80,7 +80,7 @@ pub async fn serve<S, A, F, IO>(
             Ok((stream, peer)) => {
                 let _ = stream.set_nodelay(true);
                 let (service, end) = (Arc::clone(&service), end.clone());
-                let accepted = accept(stream);
+                let accepted = accept(stream, peer);
                 let budget = Arc::new(ConnectionBudget::new(
                     limits.memory.clone(),
                     limits.request_bytes,
@@ -96,8 +96,8 @@ pub async fn serve<S, A, F, IO>(
                         () = end.token.cancelled() => return,
                         accepted = tokio::time::timeout(KEEP_ALIVE, accepted) => accepted,
                     };
-                    if let Ok(Some(stream)) = accepted {
-                        connection(stream, peer, requests, budget, service, end).await;
+                    if let Ok(Some((stream, client))) = accepted {
+                        connection(stream, client, requests, budget, service, end).await;
                     }
                 };
                 if !connections.spawn(is_identified, task) {

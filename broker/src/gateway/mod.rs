@@ -135,9 +135,13 @@ pub(crate) async fn serve(
         memory: gateway.broker.node.memory.clone(),
     };
     let tls = Arc::clone(&gateway.broker.node.tls);
-    let accept = move |stream| {
-        let tls = Arc::clone(&tls);
-        async move { tls.accept_or_log(stream).await.ok() }
+    let proxies = gateway.broker.node.settings.trusted_proxies.clone();
+    let accept = move |mut stream, peer| {
+        let (tls, proxies) = (Arc::clone(&tls), proxies.clone());
+        async move {
+            let client = proxies.client_address(&mut stream, peer).await?;
+            Some((tls.accept_or_log(stream).await.ok()?, client))
+        }
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
     let renewing = async {

@@ -98,6 +98,7 @@ keys! {
     Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "most series of one metric in /metrics; the metric rocketmq_broker_series_left_out counts the others";
     AtStart "tlsConfigFile" tls_config_file: String = String::new(), "file with the settings of TLS under upstream's names (tls.server.mode and others); empty: /etc/rocketmq/tls.properties if it exists (RocketCluster's own key)";
     AtStart "useTLS" use_tls: bool = false, "use TLS for connections to name servers and other brokers, like tls.enable=true";
+    AtStart "proxyProtocolTrustedAddresses" proxy_protocol_trusted_addresses: String = String::new(), "addresses and networks of load balancers, separated by `,`; only their PROXY protocol headers count as the client's address (RocketCluster's own key)";
     Dynamic important "brokerPermission" broker_permission: i32 = 6 => 0..=6, "permission for the whole broker: 2 write + 4 read; after a change the broker registers again";
 
     Dynamic "registerNameServerPeriod" register_name_server_period: i32 = 30_000 => 1..=MAX_I32, "ms between two registrations, 10000 to 60000";

@@ -28,6 +28,7 @@ pub mod http;
 pub mod listen;
 pub mod log_throttle;
 pub mod metrics;
+pub mod proxy_protocol;
 pub mod resolver;
 pub mod server;
 pub mod signature;

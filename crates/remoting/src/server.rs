@@ -1,7 +1,8 @@
 //! The server side: accepts and counts connections, and waits for their tasks at the end.
 
 use std::io;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -40,14 +41,16 @@ pub async fn serve<S: RemotingService>(
             () = shutdown.cancelled() => break,
             Some(ended) = tasks.join_next() => log_task_exit(ended),
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => {
-                    // The peer may have disconnected already.
-                    let Ok(local) = stream.local_addr() else { continue };
-                    let connection = Connection::new(canonical(peer), canonical(local), &config, Arc::clone(&shared), None);
-                    let known = Arc::downgrade(&connection);
-                    let is_identified = move || known.upgrade().is_some_and(|known| known.is_identified());
+                Ok((mut stream, peer)) => {
+                    let opened = Arc::new(OnceLock::<Weak<Connection>>::new());
+                    let known = Arc::clone(&opened);
+                    let is_identified = move || known.get().and_then(Weak::upgrade).is_some_and(|known| known.is_identified());
                     let (limits, service, shared) = (Arc::clone(&config), Arc::clone(&service), Arc::clone(&shared));
-                    let task = async move { serve_tcp(stream, &connection, &limits, &shared, &*service).await };
+                    let task = async move {
+                        let Some(connection) = open(&mut stream, peer, &limits, &shared).await else { return };
+                        opened.get_or_init(|| Arc::downgrade(&connection));
+                        serve_tcp(stream, &connection, &limits, &shared, &*service).await;
+                    };
                     if !tasks.spawn(is_identified, task) {
                         tracing::warn!(peer = %canonical(peer), limit = config.max_connections, "too many connections, closed");
                     }
@@ -94,6 +97,30 @@ impl RemotingService for TlsRequiredService {
         let refusal = RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
         refusal.reply_to(&request).encode(out);
     }
+}
+
+/// A connection with the address of its client; `None` if it has ended already.
+async fn open(
+    stream: &mut TcpStream,
+    peer: SocketAddr,
+    config: &ServerConfig,
+    shared: &Arc<SharedConnectionState>,
+) -> Option<Arc<Connection>> {
+    let local = canonical(stream.local_addr().ok()?);
+    let client = match &config.proxy_protocol {
+        None => canonical(peer),
+        Some(proxies) => tokio::select! {
+            () = shared.stopped() => return None,
+            client = tokio::time::timeout(config.idle, proxies.client_address(stream, peer)) => client.ok()??,
+        },
+    };
+    Some(Connection::new(
+        client,
+        local,
+        config,
+        Arc::clone(shared),
+        None,
+    ))
 }
 
 async fn serve_tcp<S: RemotingService>(

@@ -14,6 +14,7 @@ use config::broker::{
 };
 use config::key::{REDACTED, Redacted};
 use protocol::body::UserInfo;
+use remoting::proxy_protocol::TrustedProxies;
 use remoting::tls::{self, TlsContext};
 use remoting::{Credentials, HostResolver};
 
@@ -80,6 +81,10 @@ impl BrokerSettings {
             _ if !bind_address.is_unspecified() => bind_address,
             _ => local_address(),
         };
+        let proxies = &config.proxy_protocol_trusted_addresses;
+        let trusted_proxies = proxies
+            .parse::<TrustedProxies>()
+            .or_else(|error| refuse("proxyProtocolTrustedAddresses", proxies, error.to_string()))?;
         let root: PathBuf = config.store_path_root_dir.clone().into();
         check_store_paths(&config)?;
         config.clamp();
@@ -106,6 +111,7 @@ impl BrokerSettings {
             bind_address,
             advertised,
             host_for_clients,
+            trusted_proxies,
             delay_levels,
             delete_when,
             shutdown_drain: Duration::from_millis(
@@ -488,6 +494,8 @@ pub struct BrokerSettings {
     /// `brokerIP1`, if it was set at the start.
     host_for_clients: Option<AdvertisedHost>,
 
+    /// `proxyProtocolTrustedAddresses`.
+    pub trusted_proxies: TrustedProxies,
     /// Delays of the levels, beginning with level 1.
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.

@@ -8,6 +8,7 @@ use memory::MemoryBudget;
 use protocol::MAX_FRAME;
 
 use super::{Connection, RemotingRequestView};
+use crate::proxy_protocol::TrustedProxies;
 use crate::tls::TlsContext;
 
 /// The budget of a server that was given none. Its pool for requests holds five of the longest
@@ -40,6 +41,8 @@ pub struct ServerConfig {
     pub linger: Duration,
     /// Certificates, if connections with TLS are accepted. Default: none.
     pub tls: Option<Arc<TlsContext>>,
+    /// Set if connections may begin with a header of the PROXY protocol. Default: none.
+    pub proxy_protocol: Option<TrustedProxies>,
 }
 
 impl Default for ServerConfig {
@@ -54,6 +57,7 @@ impl Default for ServerConfig {
             outbox_hard_limit: 64 * 1024 * 1024,
             linger: Duration::from_secs(1),
             tls: None,
+            proxy_protocol: None,
         }
     }
 }

@@ -1,0 +1,198 @@
+//! Versions 1 and 2 of the PROXY protocol, with which a load balancer names its client before the
+//! client's first byte. Every connection may begin with such a header, but only trusted balancers
+//! are believed, because permissions can depend on the client's address.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use ppp::{v1, v2};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+
+use crate::listen::canonical;
+
+/// Longest header of version 1, by the specification.
+const MAX_V1_BYTES: usize = 107;
+/// The fixed part of a header of version 2. It ends with the length of the rest.
+const V2_PREFIX_BYTES: usize = 16;
+/// Longest rest. Balancers add some hundred bytes about TLS or their endpoint.
+const MAX_V2_REST_BYTES: usize = 4_096;
+/// Version 1 and HTTP/2 both begin with `PR`. The third byte is awaited so often, with this pause.
+const MAX_PEEKS: usize = 100;
+const PEEK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The load balancers whose headers are believed. It is cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct TrustedProxies(Arc<[IpNet]>);
+
+/// An entry of the list that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("`{0}` is neither an IP address nor a network such as 10.0.0.0/8")]
+pub struct InvalidProxyAddress(String);
+
+impl FromStr for TrustedProxies {
+    type Err = InvalidProxyAddress;
+
+    fn from_str(list: &str) -> Result<Self, Self::Err> {
+        let network = |entry: &str| {
+            let single = entry.parse::<IpAddr>().map(IpNet::from);
+            single
+                .or_else(|_| entry.parse())
+                .map_err(|_| InvalidProxyAddress(entry.to_owned()))
+        };
+        let entries = list
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty());
+        entries.map(network).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl TrustedProxies {
+    /// Takes the header from a new connection of `peer`, if it has one, and returns the client's
+    /// address; `None` if the header is malformed or the connection fails. Waits for the first
+    /// bytes without a limit.
+    pub async fn client_address(
+        &self,
+        stream: &mut TcpStream,
+        peer: SocketAddr,
+    ) -> Option<SocketAddr> {
+        let peer = canonical(peer);
+        let is_trusted = self.0.iter().any(|network| network.contains(&peer.ip()));
+        match read_header(stream).await {
+            Ok(named) => Some(named.filter(|_| is_trusted).map_or(peer, canonical)),
+            Err(error) => {
+                tracing::debug!(%peer, %error, "cannot read the beginning of a connection");
+                None
+            }
+        }
+    }
+}
+
+/// The source address in the header. Health checks of balancers have a header without one.
+async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
+    let mut start = [0; 3];
+    for _ in 0..MAX_PEEKS {
+        let length = stream.peek(&mut start).await?;
+        // A frame that began with one of these bytes would be far too long.
+        match &start[..length] {
+            b"PRO" => return read_v1(stream).await,
+            [b'\r', ..] => return read_v2(stream).await,
+            b"P" | b"PR" => tokio::time::sleep(PEEK_INTERVAL).await,
+            _ => return Ok(None),
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+async fn read_v1(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
+    let mut line = Vec::new();
+    // Byte by byte, because what follows the line must stay in the socket.
+    while !line.ends_with(b"\n") && line.len() < MAX_V1_BYTES {
+        line.push(stream.read_u8().await?);
+    }
+    if !line.is_ascii() {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(
+        match v1::Header::try_from(&line[..])
+            .map_err(io::Error::other)?
+            .addresses
+        {
+            v1::Addresses::Tcp4(named) => Some((named.source_address, named.source_port).into()),
+            v1::Addresses::Tcp6(named) => Some((named.source_address, named.source_port).into()),
+            v1::Addresses::Unknown => None,
+        },
+    )
+}
+
+async fn read_v2(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
+    let mut prefix = [0; V2_PREFIX_BYTES];
+    stream.read_exact(&mut prefix).await?;
+    let [.., high, low] = prefix;
+    let rest = usize::from(u16::from_be_bytes([high, low]));
+    if !prefix.starts_with(v2::PROTOCOL_PREFIX) || rest > MAX_V2_REST_BYTES {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut bytes = prefix.to_vec();
+    bytes.resize(V2_PREFIX_BYTES + rest, 0);
+    stream.read_exact(&mut bytes[V2_PREFIX_BYTES..]).await?;
+    let header = v2::Header::try_from(&bytes[..]).map_err(io::Error::other)?;
+    Ok(match (header.command, header.addresses) {
+        (v2::Command::Proxy, v2::Addresses::IPv4(named)) => {
+            Some((named.source_address, named.source_port).into())
+        }
+        (v2::Command::Proxy, v2::Addresses::IPv6(named)) => {
+            Some((named.source_address, named.source_port).into())
+        }
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// The client's address, if the connection is served. What follows the header must be left.
+    async fn client(trusted: &str, header: &[u8]) -> Option<String> {
+        const REST: &[u8] = b"PRI * HTTP/2.0\r\n";
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut balancer = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (mut stream, peer) = listener.accept().await.unwrap();
+        let bytes = [header, REST].concat();
+        tokio::spawn(async move {
+            for byte in bytes {
+                let _ = balancer.write_u8(byte).await;
+                tokio::task::yield_now().await;
+            }
+        });
+        let trusted: TrustedProxies = trusted.parse().unwrap();
+        let address = trusted.client_address(&mut stream, peer).await?;
+        let mut rest = Vec::new();
+        stream.read_to_end(&mut rest).await.unwrap();
+        assert_eq!(rest, REST);
+        Some(if address == peer {
+            "peer".to_owned()
+        } else {
+            address.to_string()
+        })
+    }
+
+    #[tokio::test]
+    async fn only_trusted_balancers_name_the_client() {
+        let binary = |command: u8| {
+            let rest = b"\x11\x00\x10\xC0\x00\x02\x07\x0A\x00\x00\x01\x00\x05\x00\x06\x04\x00\x01x";
+            [b"\r\n\r\n\0\r\nQUIT\n", &[command][..], rest].concat()
+        };
+        for (header, expected) in [
+            (&b""[..], Some("peer")),
+            (
+                b"PROXY TCP4 192.0.2.7 10.0.0.1 5 6\r\n",
+                Some("192.0.2.7:5"),
+            ),
+            (b"PROXY TCP6 fd00::7 fd00::1 5 6\r\n", Some("[fd00::7]:5")),
+            (b"PROXY UNKNOWN\r\n", Some("peer")),
+            (&binary(0x21), Some("192.0.2.7:5")),
+            (&binary(0x20), Some("peer")),
+            (&binary(0x31), None),
+            (b"PROXY TCP4 nobody\r\n", None),
+            (b"PROXY UNKNOWN\r\xC3\xA9\n", None),
+            (&b"PROXY ".repeat(20), None),
+        ] {
+            let found = client("10.0.0.1, 127.0.0.0/8", header).await;
+            assert_eq!(found.as_deref(), expected, "{header:?}");
+            let found = client("10.0.0.1", header).await;
+            assert_eq!(found.as_deref(), expected.map(|_| "peer"), "{header:?}");
+        }
+        assert!("10.0.0.*".parse::<TrustedProxies>().is_err());
+    }
+}
