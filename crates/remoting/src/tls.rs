@@ -5,6 +5,7 @@
 //! open connections stay open. [`MaybeTlsStream`] is a connection that may be encrypted.
 
 mod certificates;
+mod encrypted_key;
 mod settings;
 mod stream;
 

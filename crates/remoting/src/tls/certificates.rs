@@ -23,7 +23,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::settings::{CertificateFiles, ClientAuth, TlsSettings, TlsSetupError};
-use super::{LoadedTlsConfig, PemBundle};
+use super::{LoadedTlsConfig, PemBundle, encrypted_key};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -182,7 +182,15 @@ pub(super) fn client_from_pem(
     let (certificate, key) = (Path::new("tls.crt"), Path::new("tls.key"));
     let chain = parse_certificates(certificate, texts.certificate.as_bytes())?;
     let key_text = texts.key.as_bytes();
-    let identity = parse_identity(chain, certificate, key_text, key, &CLIENT_KEYS, &provider())?;
+    let identity = parse_identity(
+        chain,
+        certificate,
+        key_text,
+        "",
+        key,
+        &CLIENT_KEYS,
+        &provider(),
+    )?;
     let trust = match &texts.trust {
         Some(text) => {
             let path = Path::new("ca.crt");
@@ -283,17 +291,20 @@ pub(super) fn expires_in(text: &str) -> Option<i64> {
 /// The names of the settings of one side, for errors.
 struct TlsSettingNames {
     key: &'static str,
+    password: &'static str,
     certificate: &'static str,
     trust: &'static str,
 }
 
 const SERVER_KEYS: TlsSettingNames = TlsSettingNames {
     key: "tls.server.keyPath",
+    password: "tls.server.keyPassword",
     certificate: "tls.server.certPath",
     trust: "tls.server.trustCertPath",
 };
 const CLIENT_KEYS: TlsSettingNames = TlsSettingNames {
     key: "tls.client.keyPath",
+    password: "tls.client.keyPassword",
     certificate: "tls.client.certPath",
     trust: "tls.client.trustCertPath",
 };
@@ -361,7 +372,16 @@ fn identity(
         (Some(_), None) => return Err(TlsSetupError::Missing(keys.key, keys.certificate)),
     };
     let (chain, text) = (certificates(certificate)?, read(key)?);
-    parse_identity(chain, certificate, &text, key, keys, provider).map(Some)
+    parse_identity(
+        chain,
+        certificate,
+        &text,
+        &files.key_password.0,
+        key,
+        keys,
+        provider,
+    )
+    .map(Some)
 }
 
 /// The paths are for errors.
@@ -369,19 +389,22 @@ fn parse_identity(
     chain: Vec<CertificateDer<'static>>,
     certificate: &Path,
     text: &[u8],
+    password: &str,
     key: &Path,
     keys: &TlsSettingNames,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsSetupError> {
     // `BEGIN ENCRYPTED PRIVATE KEY`, or `Proc-Type: 4,ENCRYPTED` in an older format.
-    if text.windows(9).any(|word| word == b"ENCRYPTED") {
-        return Err(TlsSetupError::Encrypted {
+    let secret = if text.windows(9).any(|word| word == b"ENCRYPTED") {
+        encrypted_key::decrypt(text, password).ok_or_else(|| TlsSetupError::Encrypted {
             path: key.to_owned(),
             key: keys.key,
-        });
-    }
-    let secret = PrivateKeyDer::from_pem_slice(text)
-        .map_err(|_| unusable(key, "expected a private key in PEM format"))?;
+            password: keys.password,
+        })?
+    } else {
+        PrivateKeyDer::from_pem_slice(text)
+            .map_err(|_| unusable(key, "expected a private key in PEM format"))?
+    };
     let secret = provider.key_provider.load_private_key(secret);
     let identity = CertifiedKey::new(chain, secret.map_err(|error| unusable(key, error))?);
     match identity.keys_match() {

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use config::key::Redacted;
 use config::properties::{self, Properties, PropertiesParseError};
 
 /// The file that is read if no other one is named, as for Apache's servers.
@@ -69,6 +70,8 @@ pub enum ClientAuth {
 pub struct CertificateFiles {
     /// The certificate's private key in PEM format.
     pub key: Option<PathBuf>,
+    /// The password of that key, if it is encrypted.
+    pub key_password: Redacted,
     /// The certificate chain in PEM format, leaf first.
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
@@ -153,15 +156,17 @@ pub enum TlsSetupError {
         "tls.protocols and tls.ciphers leave no cipher suite: TLSv1.2 and TLSv1.3 are supported, with {0}"
     )]
     NoCipherSuite(String),
-    /// The key has a password. Neither the password nor the key is kept.
+    /// The key cannot be decrypted. Neither the password nor the key is kept.
     #[error(
-        "{path} is encrypted, and the server reads only plain keys. This command decrypts it: openssl pkcs8 -provider legacy -provider default -in {path} -out plain.key (OpenSSL 1.1: without the two -provider options). Then set {key}=plain.key, and let only the server's user read that file"
+        "{path} is encrypted: {password} is missing or wrong, or the key is not in PKCS #8 with PBES2 or PBE-SHA1-RC4-128. This command decrypts other schemes: openssl pkcs8 -provider legacy -provider default -in {path} -out plain.key (OpenSSL 1.1: without the two -provider options). Then set {key}=plain.key, and let only the server's user read that file"
     )]
     Encrypted {
         /// The file with the encrypted private key.
         path: PathBuf,
         /// The setting that names the file.
         key: &'static str,
+        /// The setting for its password.
+        password: &'static str,
     },
     /// A file was read, but its content cannot be used.
     #[error("{path}: {reason}")]
@@ -311,7 +316,9 @@ impl TlsSettings {
                     settings.server.extra_trust = value.path();
                     settings.client.extra_trust = value.path();
                 }
-                FILE_KEY | "tls.server.keyPassword" | "tls.client.keyPassword" => {}
+                "tls.server.keyPassword" => settings.server.key_password.0.clone_from(&value.value),
+                "tls.client.keyPassword" => settings.client.key_password.0.clone_from(&value.value),
+                FILE_KEY => {}
                 "tls.protocols" => settings.protocols = value.list(),
                 "tls.ciphers" => settings.ciphers = value.list(),
                 key => warnings.push(match properties::suggest_key(key, KEYS) {

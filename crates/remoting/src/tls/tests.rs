@@ -315,6 +315,33 @@ async fn new_certificates_are_used_while_connections_live() {
     assert_eq!(before.connection(&address).await.unwrap().id(), connection);
 }
 
+#[tokio::test]
+async fn keys_with_a_password_work_on_both_sides() {
+    let directory = tempfile::tempdir().unwrap();
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls");
+    let fixtures = fixtures.display();
+    for key in ["encrypted.key", "aes.key", "des3.key"] {
+        let files = |side: &str| {
+            format!(
+                "tls.{side}.certPath={fixtures}/server.pem\ntls.{side}.keyPath={fixtures}/{key}\ntls.{side}.keyPassword=123456\n"
+            )
+        };
+        let text = files("server") + "tls.server.need.client.auth=require\n";
+        let tls = TlsContext::for_server(settings(directory.path(), &text)).unwrap();
+        assert!(!format!("{tls:?}").contains("123456"));
+        let (address, _stop) = serve(&tls).await;
+        assert!(
+            echoes(
+                &client_with(directory.path(), &files("client")),
+                &address,
+                9
+            )
+            .await,
+            "{key}"
+        );
+    }
+}
+
 #[test]
 fn files_that_cannot_be_used_are_refused_with_a_remedy() {
     let directory = tempfile::tempdir().unwrap();
@@ -328,10 +355,10 @@ fn files_that_cannot_be_used_are_refused_with_a_remedy() {
     };
     let files = "tls.server.certPath=@/server.pem\ntls.server.keyPath=";
     let error = load(&format!(
-        "{files}@/encrypted.key\ntls.server.keyPassword=123456\n"
+        "{files}@/encrypted.key\ntls.server.keyPassword=654321\n"
     ));
     assert!(error.contains("openssl pkcs8 -provider legacy"), "{error}");
-    assert!(!error.contains("123456"), "{error}");
+    assert!(!error.contains("654321"), "{error}");
     // The certificate of upstream's guide has version 1.
     assert_eq!(load(&format!("{files}@/plain.key\n")), "");
     for (text, expected) in [
