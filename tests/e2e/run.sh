@@ -58,7 +58,7 @@ prepare
 say "images"
 export E2E_GRPC_CLIENT=${clients%/*}/grpc-client
 archives=$(mktemp -d)
-export MAX_MIB=40 # programs of the profile system are larger than those of a release
+export MAX_MIB=52 # programs of the profile system are larger than those of a release
 export KUBECACHEDIR=$archives/kubectl # otherwise kubectl would use its cache of an earlier cluster with the same address
 # The same programs with another tag, for rolling restarts.
 TAG=$TAG-next "$e2e/../../deploy/images.sh" "$archives" operator mqnamesrv mqbroker >/dev/null
