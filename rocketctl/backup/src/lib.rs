@@ -10,7 +10,8 @@
 //!   the backup made at this time
 //! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
 //! - `conflicts/<time>`: empty; a store with another log was refused after the backup of this time
-//! - `notes/<name>`: what other programs remember about the directory, such as the last restore drill
+//! - `notes/<name>`: what other programs remember about the directory, such as the last restore
+//!   drill
 //!
 //! The manifest is written last, so a backup is either whole or does not exist. A later backup uses
 //! the objects of the earlier ones again and adds what is new. Times are milliseconds since 1970

@@ -75,7 +75,8 @@ pub(super) struct RolloutRecord {
 #[serde(default, rename_all = "camelCase")]
 struct ComponentRecord {
     last_good: Option<PodSettings>,
-    /// A server has run with another image since, and may have written what the old one cannot read.
+    /// A server has run with another image since, and may have written what the old one cannot
+    /// read.
     has_run_other_image: bool,
     /// A pod that may still recover, and since when it fails, in seconds since 1970.
     suspect: Option<(String, i64)>,

@@ -2,7 +2,8 @@
 //!
 //! A new group takes no messages until it has the topics and consumer groups of the others. Ordered
 //! and compacted topics are left out, because with more queues a key goes to another queue, unless
-//! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then, too.
+//! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then,
+//! too.
 //!
 //! Groups are removed one at a time, the highest first:
 //! 1. The groups that stay get all its topics and consumer groups, with at least as many writable

@@ -32,8 +32,8 @@ pub(super) fn is_changed(live: &StatefulSet, built: &StatefulSet) -> bool {
     annotation(live, ANNOTATION_SPEC_HASH).is_some_and(|before| Some(before) != asked)
 }
 
-/// Stays the same with changes of the spec that restart no pod, such as slaves for a master. A field
-/// that the user sets to the new version's default is a change for the old one.
+/// Stays the same with changes of the spec that restart no pod, such as slaves for a master. A
+/// field that the user sets to the new version's default is a change for the old one.
 pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &StatefulSet) -> String {
     let template = annotation(built, ANNOTATION_TEMPLATE).unwrap_or_default();
     let files = annotation(built, ANNOTATION_FILES).unwrap_or_default();

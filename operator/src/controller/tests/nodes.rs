@@ -150,7 +150,8 @@ async fn an_accepted_loss_does_not_count_for_a_broker_that_runs() {
     assert_eq!(claims(&fake), before);
 }
 
-/// Gives the pods of a `2m-2s-sync` cluster these nodes, brokers first, and lets a new operator look.
+/// Gives the pods of a `2m-2s-sync` cluster these nodes, brokers first, and lets a new operator
+/// look.
 async fn place(fake: &FakeKube, nodes: [&str; 6]) {
     for (pod, node) in fake.names("pods").iter().zip(nodes) {
         fake.edit("pods", pod, |pod| pod["spec"]["nodeName"] = json!(node));

@@ -182,9 +182,9 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// A dledger group keeps a majority of members that are up and caught up; a member that does not
-    /// count now may restart at any time. With failover, a master cannot be replaced without the
-    /// controller, and it waits for a slave that is gone.
+    /// A dledger group keeps a majority of members that are up and caught up; a member that does
+    /// not count now may restart at any time. With failover, a master cannot be replaced without
+    /// the controller, and it waits for a slave that is gone.
     pub(super) fn keeps_quorum(
         &self,
         wanted: &DesiredPod,
