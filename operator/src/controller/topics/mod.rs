@@ -4,8 +4,8 @@
 //! One reconcile is about all objects of one RocketCluster, because the oldest of several objects
 //! counts, and because brokers take many changes in one request: find the objects that need a look
 //! → read the brokers → plan → note what is to be deleted with its object → change and delete →
-//! status. The objects come from watches ([`cache`]), so a reconcile costs as much as has changed
-//! ([`pass`]).
+//! status. The objects come from watches (`cache.rs`), so a reconcile costs as much as has changed
+//! (`pass.rs`).
 
 mod cache;
 mod deletion;
