@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use serde::{Deserialize, Serialize};
 
 use crate::api::{
     BackupPhase, BrokerGroupBackupStatus, BrokerStatusRole, RocketBackup, RocketBackupStatus,
     RocketCluster,
 };
-use crate::status::{ConditionUpdate, READY, condition, list};
+use crate::status::{ConditionUpdate, READY, condition};
+use crate::text::list;
 
 /// The broker that saves its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,30 +31,6 @@ pub enum BackupProgress {
     },
     /// Not yet, with the reason if it is known.
     Waits(Option<String>),
-}
-
-/// What a broker's sidecar says about itself, in response to `GET /backups`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct BackupAgentReport {
-    /// Why the store has not been backed up for too long.
-    #[serde(rename = "error")]
-    pub overdue: Option<String>,
-    /// The last drill that has ended.
-    pub drill: Option<RestoreDrillResult>,
-    /// When the store was filled from a backup, in milliseconds since 1970.
-    pub restored_at: Option<i64>,
-}
-
-/// How a restore drill has ended.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RestoreDrillResult {
-    /// When it ended, in milliseconds since 1970.
-    pub time: i64,
-    pub duration_ms: i64,
-    /// Why it has failed.
-    pub error: Option<String>,
 }
 
 /// The brokers to ask. If the cluster cannot be backed up, the error says what the user has to do.

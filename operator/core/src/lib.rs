@@ -23,6 +23,7 @@ pub mod security;
 pub mod spec_hash;
 pub mod status;
 pub mod survival;
+mod text;
 pub mod topics;
 pub mod upgrade_queue;
 pub mod validate;

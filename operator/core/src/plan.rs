@@ -51,9 +51,9 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use observed::{
-    ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole, ObservedPod,
-    ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave, PodRestartUrgency,
-    ReplicationStatus,
+    BackupAgentReport, ExternalAddresses, ObservedClaim, ObservedCluster, ObservedConsole,
+    ObservedPod, ObservedRaftMember, ObservedRaftPeer, ObservedServerStatus, ObservedSlave,
+    PodRestartUrgency, ReplicationStatus, RestoreDrillResult,
 };
 pub use rebuild::REBUILD_REFUSED;
 pub(crate) use rebuild::stranded_remedy;

@@ -16,8 +16,6 @@ mod remedies;
 mod scale_in;
 mod survival;
 
-use std::fmt::Write as _;
-
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
@@ -41,6 +39,7 @@ use crate::plan::{
     desired_pods, parallel_restart, settings_version, stranded_remedy, volume_size,
 };
 use crate::ports::host_port;
+use crate::text::{MAX_LISTED_PODS, list};
 pub use crate::upgrade_queue::UPDATE_PENDING;
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
 use crate::validate::ValidatedClusterSpec;
@@ -61,8 +60,6 @@ pub(crate) const RECONCILING: &str = "Reconciling";
 /// Nothing goes on until the user does something.
 pub const STALLED: &str = "Stalled";
 
-/// A message names at most this many pods; the others are counted.
-const MAX_LISTED_PODS: usize = 5;
 /// Longest message. The API server accepts 32768 characters.
 const MAX_MESSAGE_CHARS: usize = 2_000;
 /// At most this many waits are stored.
@@ -1023,20 +1020,6 @@ fn plural(count: usize, noun: &str) -> String {
     } else {
         format!("{count} {noun}s")
     }
-}
-
-pub(crate) fn list(sentences: &[String]) -> String {
-    let mut text = sentences
-        .iter()
-        .take(MAX_LISTED_PODS)
-        .cloned()
-        .collect::<Vec<_>>()
-        .join("; ");
-    if sentences.len() > MAX_LISTED_PODS {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "; and {} more", sentences.len() - MAX_LISTED_PODS);
-    }
-    text
 }
 
 #[cfg(test)]

@@ -27,7 +27,8 @@ use crate::api::{
 };
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
-use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition, list};
+use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition};
+use crate::text::list;
 
 /// Topics, consumer groups or users of a broker, by name.
 pub type BrokerMetadataTable = BTreeMap<String, BrokerMetadataEntry>;

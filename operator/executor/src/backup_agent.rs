@@ -5,7 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hyper::Request;
 use hyper::header::AUTHORIZATION;
-use operator_core::backups::{BackupAgentReport, BackupProgress};
+use operator_core::backups::BackupProgress;
+use operator_core::plan::BackupAgentReport;
 use remoting::signature::SigningKey;
 use serde::Deserialize;
 

@@ -19,7 +19,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use backup::{BackupError, BackupSourceStore, NamedBackup, ReloadingBackupRepository};
-use operator_core::backups::BackupAgentReport;
+use operator_core::plan::BackupAgentReport;
 use parking_lot::Mutex;
 use remoting::listen;
 use remoting::metrics::{MetricLabels, MetricsPage};

@@ -19,7 +19,7 @@ use backup::{
 };
 use clap::Args;
 use config::properties::environment_name;
-use operator_core::backups::RestoreDrillResult;
+use operator_core::plan::RestoreDrillResult;
 use operator_core::{names, security};
 use parking_lot::Mutex;
 use remoting::metrics::MetricsPage;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use operator_core::backups::BackupAgentReport;
+use operator_core::plan::BackupAgentReport;
 use operator_executor::backup_agent;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -14,7 +14,7 @@ pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
 use super::scaling::{MasterMetadataInventories, masters};
 use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, check_healthy, send_check};
-use crate::status::list;
+use crate::text::list;
 use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
 
 /// A step that can cost availability, protection, messages or their order.

@@ -9,12 +9,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use protocol::body::UnreadMessages;
 use protocol::controller::{GroupStatus, MemberStatus};
+use serde::{Deserialize, Serialize};
 
 use super::group::MAX_LAG_BYTES;
 use super::hibernate;
 use super::image_check::ObservedImageCheck;
 use super::scaling::BrokerMetadataInventory;
-use crate::backups::BackupAgentReport;
 use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
 use crate::names;
 use crate::validate::{PasswordRotation, ValidatedTlsSpec};
@@ -231,6 +231,30 @@ pub struct ObservedServerStatus {
     pub order_topics: BTreeMap<String, String>,
     /// The groups of the controller, on a name server that reaches its leader.
     pub controller: Option<Vec<GroupStatus>>,
+}
+
+/// What a broker's sidecar says about itself, in response to `GET /backups`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackupAgentReport {
+    /// Why the store has not been backed up for too long.
+    #[serde(rename = "error")]
+    pub overdue: Option<String>,
+    /// The last drill that has ended.
+    pub drill: Option<RestoreDrillResult>,
+    /// When the store was filled from a backup, in milliseconds since 1970.
+    pub restored_at: Option<i64>,
+}
+
+/// How a restore drill has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreDrillResult {
+    /// When it ended, in milliseconds since 1970.
+    pub time: i64,
+    pub duration_ms: i64,
+    /// Why it has failed.
+    pub error: Option<String>,
 }
 
 /// What a broker reports about its role and its group.

@@ -5,8 +5,8 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::{list, plural};
 use crate::api::{BrokerStatus, RestoreDrillStatus, RocketClusterStatus};
-use crate::backups::BackupAgentReport;
 use crate::names;
+use crate::plan::BackupAgentReport;
 use crate::plan::ObservedCluster;
 use crate::validate::ValidatedClusterSpec;
 
@@ -133,8 +133,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::backups::RestoreDrillResult;
     use crate::fixtures::{cluster, healthy};
+    use crate::plan::RestoreDrillResult;
     use crate::plan::plan;
     use crate::status::{DEGRADED, SECURITY_WARNING, status};
 
