@@ -884,6 +884,13 @@ fn load_accounts(
         );
     }
     if raw.acl_enable && !raw.uses_plain_acl() && !raw.migrate_auth_from_v1_enabled {
+        if !raw.authorization_enabled && !plain::raw_accounts(&settings.acl_dir())?.is_empty() {
+            return Err(BrokerStartError::Config(config::broker::ConfigError::Refused {
+                key: "aclEnable",
+                value: "true".to_owned(),
+                reason: "with authenticationEnabled=true, nothing replaces the permissions of plain_acl.yml, so every user could do everything. Set authorizationEnabled=true, or aclEnable=false".to_owned(),
+            }));
+        }
         tracing::warn!(
             "aclEnable has no effect beside authenticationEnabled=true: the accounts of plain_acl.yml cannot sign in, and permissions are checked only with authorizationEnabled=true. Set migrateAuthFromV1Enabled=true to make users of the accounts"
         );

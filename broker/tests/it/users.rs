@@ -283,6 +283,23 @@ async fn users_are_checked_if_the_switch_for_accounts_is_left_over() {
     broker.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_permissions_of_accounts_are_not_dropped_for_users_without_any() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = BrokerConfig {
+        acl_enable: true,
+        authorization_enabled: false,
+        acl_config_path: directory.path().display().to_string(),
+        ..secured(small_config(directory.path()))
+    };
+    start_broker(config.clone()).await.shutdown().await;
+    let accounts = "accounts:\n- accessKey: billing\n  secretKey: password\n";
+    std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
+    let started = Broker::start(broker::BrokerSettings::new(config).unwrap()).await;
+    let error = started.map(drop).unwrap_err().to_string();
+    assert!(error.contains("Set authorizationEnabled=true"), "{error}");
+}
+
 /// Keeps the requests that it gets.
 #[derive(Default)]
 struct RecordingNameServer(parking_lot::Mutex<Vec<RemotingCommand>>);
