@@ -381,6 +381,7 @@ impl Broker {
             authenticates: authorizer.is_some(),
             tls: Some(Arc::clone(&self.state.node.tls)),
             proxy_protocol: Some(self.state.node.settings.trusted_proxies.clone()),
+            readiness: self.state.node.settings.readiness.clone().filter(|_| !fast),
             ..defaults
         };
         let service = Arc::new(RequestDispatcher {

@@ -2,7 +2,7 @@
 //! error if it cannot start.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -92,7 +92,8 @@ fn failed(error: &anyhow::Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn init_logging() {
+/// Logs to the standard error, as much as `ROCKETMQ_LOG` says.
+pub fn init_logging() {
     let filter = tracing_subscriber::EnvFilter::try_from_env("ROCKETMQ_LOG")
         .unwrap_or_else(|_| "info".into());
     let plain = std::env::var_os("NO_COLOR").is_some()
@@ -111,6 +112,7 @@ fn load(
     options: &BrokerArgs,
     line: &LauncherArgs,
     proxy: &ProxyConfig,
+    set_defaults: impl FnOnce(&mut BrokerConfig),
 ) -> Result<(BrokerConfig, String, Vec<BrokerConfigWarning>), config::broker::ConfigError> {
     let properties = &line.properties;
     let mut config = BrokerConfig {
@@ -118,6 +120,7 @@ fn load(
         store_path_root_dir: config::broker::default_store_path(properties.variable("HOME")),
         ..BrokerConfig::default()
     };
+    set_defaults(&mut config);
     if let Some(address) = properties.variable("NAMESRV_ADDR") {
         config.set(
             ConfigSource::Environment("NAMESRV_ADDR".to_owned()),
@@ -195,12 +198,41 @@ fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> 
     Ok(())
 }
 
-fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
+/// The settings of `mqbroker --enable-proxy` with this file, for a broker in another program.
+/// `set_defaults` changes what counts unless a file or the environment says otherwise.
+///
+/// # Errors
+///
+/// The reason for which `mqbroker` would not start.
+pub fn embedded_settings(
+    file: Option<&Path>,
+    set_defaults: impl FnOnce(&mut BrokerConfig),
+) -> anyhow::Result<BrokerSettings> {
+    let mut args = vec![OsString::from("mqbroker"), "--enable-proxy".into()];
+    if let Some(file) = file {
+        args.extend(["-c".into(), file.into()]);
+    }
+    let line = jvm_args::read(args, |name| std::env::var(name).ok())?;
+    for warning in &line.warnings {
+        eprintln!("warning: {warning}");
+    }
+    let mut options = BrokerArgs::try_parse_from(&line.args)?;
+    settings(&mut options, &line, set_defaults)
+}
+
+fn settings(
+    options: &mut BrokerArgs,
+    line: &LauncherArgs,
+    set_defaults: impl FnOnce(&mut BrokerConfig),
+) -> anyhow::Result<BrokerSettings> {
     let proxy = ProxyConfig::load(line)?;
-    options.config = options.config.or_else(|| proxy.broker_config.clone());
-    let options = &options;
+    options.config = options
+        .config
+        .take()
+        .or_else(|| proxy.broker_config.clone());
+    let options = &*options;
     let (config, hash, warnings) =
-        load(options, line, &proxy).map_err(|error| with_source(error, options))?;
+        load(options, line, &proxy, set_defaults).map_err(|error| with_source(error, options))?;
     check_properties(&line.properties, &config)?;
     proxy.check(&config)?;
     if let Some(warning) = proxy.warning() {
@@ -214,6 +246,20 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     }
     let mut settings = BrokerSettings::new(config).map_err(|error| with_source(error, options))?;
     if options.print || options.print_important {
+        return Ok(settings);
+    }
+    settings.config_hash = hash;
+    settings.tls_options = line.properties.tls();
+    proxy.apply_certificate(&mut settings)?;
+    settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
+    settings.config_path.clone_from(&options.config);
+    settings.http_port_by_default = key_source("httpPort", options).is_none();
+    Ok(settings)
+}
+
+fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
+    let settings = settings(&mut options, line, |_| {})?;
+    if options.print || options.print_important {
         let config = settings.effective_config();
         for key in KEYS {
             if options.print || key.important {
@@ -222,12 +268,15 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    settings.config_hash = hash;
-    settings.tls_options = line.properties.tls();
-    proxy.apply_certificate(&mut settings)?;
-    settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
-    settings.config_path.clone_from(&options.config);
-    settings.http_port_by_default = key_source("httpPort", options).is_none();
+    runtime(&settings)?.block_on(serve(settings, line.has_proxy))
+}
+
+/// Configures the allocator, and starts the threads that serve a broker's connections.
+///
+/// # Errors
+///
+/// If the threads cannot be started.
+pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runtime> {
     let workers = usize::try_from(settings.raw.worker_threads).unwrap_or(0);
     let workers = if workers == 0 {
         std::thread::available_parallelism().map_or(2, usize::from)
@@ -236,14 +285,13 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     };
     memory::allocator::configure();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = group_commit::install(&mut runtime)
+    group_commit::install(&mut runtime)
         .worker_threads(workers)
         .thread_stack_size(WORKER_STACK_BYTES)
         .thread_name("broker")
         .enable_all()
         .build()
-        .context("cannot start threads")?;
-    runtime.block_on(serve(settings, line.has_proxy))
+        .context("cannot start threads")
 }
 
 async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> {

@@ -3,11 +3,29 @@
 //! Brokers without such an address are left out.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-use crate::kv_config::KvNamespace;
+/// The address by which a client with this IP address reaches the only broker; `None` if that is
+/// the registered one.
+pub type PublishedBrokerAddress = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
+
+/// The address that a client is told for a registered one; `None` leaves the broker out.
+pub(crate) type AddressMapping = Box<dyn Fn(&str) -> Option<String>>;
+
+/// Whom a port of the name server is for.
+#[derive(Clone)]
+pub(crate) enum PortAudience {
+    /// Brokers, and clients that reach their registered addresses.
+    Internal,
+    /// Clients that are told the addresses in `EXTERNAL_ADDRESSES`, and change nothing.
+    External,
+    /// Clients that may reach the only broker through a port mapping.
+    Published(PublishedBrokerAddress),
+}
 
 /// The requests that the second port serves. Whoever is outside changes nothing here.
 pub(crate) const SERVED: [i32; 5] = [
@@ -19,20 +37,20 @@ pub(crate) const SERVED: [i32; 5] = [
 ];
 
 /// Replaces the addresses of one group. Returns whether any broker is left.
-fn replace(addresses: &mut BTreeMap<i64, String>, table: &KvNamespace) -> bool {
+fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &AddressMapping) -> bool {
     let known = std::mem::take(addresses).into_iter();
     *addresses = known
-        .filter_map(|(id, address)| Some((id, table.get(&address)?.clone())))
+        .filter_map(|(id, address)| Some((id, mapping(&address)?)))
         .collect();
     !addresses.is_empty()
 }
 
 /// Replaces the addresses in a route. Queues of a broker that cannot be reached would only cause
 /// failed sends.
-pub(crate) fn route(route: &mut TopicRouteData, table: &KvNamespace) {
+pub(crate) fn route(route: &mut TopicRouteData, mapping: &AddressMapping) {
     route
         .broker_datas
-        .retain_mut(|broker| replace(&mut broker.broker_addrs, table));
+        .retain_mut(|broker| replace(&mut broker.broker_addrs, mapping));
     let brokers = &route.broker_datas;
     route
         .queue_datas
@@ -41,9 +59,9 @@ pub(crate) fn route(route: &mut TopicRouteData, table: &KvNamespace) {
 }
 
 /// Replaces the addresses in the list of all brokers.
-pub(crate) fn cluster_info(info: &mut ClusterInfo, table: &KvNamespace) {
+pub(crate) fn cluster_info(info: &mut ClusterInfo, mapping: &AddressMapping) {
     info.broker_addr_table
-        .retain(|_, broker| replace(&mut broker.broker_addrs, table));
+        .retain(|_, broker| replace(&mut broker.broker_addrs, mapping));
     let brokers = &info.broker_addr_table;
     for names in info.cluster_addr_table.values_mut() {
         names.retain(|name| brokers.contains_key(name));

@@ -18,4 +18,5 @@ mod state;
 
 pub use self::controller::{ControllerStartError, InvalidControllerKey};
 pub use config::namesrv::NamesrvConfig;
+pub use external::PublishedBrokerAddress;
 pub use server::{NameServer, NamesrvStartError};

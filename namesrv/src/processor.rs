@@ -22,8 +22,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
-use crate::external;
-use crate::kv_config::KvNamespace;
+use crate::external::{self, AddressMapping, PortAudience};
 use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
 use crate::state::NamesrvState;
 
@@ -43,8 +42,7 @@ pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
     pub(crate) pending_writes: Arc<Semaphore>,
     pub(crate) state: Arc<NamesrvState>,
-    /// This port is for clients that cannot reach the brokers' own addresses.
-    pub(crate) is_external: bool,
+    pub(crate) audience: PortAudience,
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
@@ -85,7 +83,7 @@ impl RemotingService for NamesrvRequestProcessor {
         self.state.metrics.requests.count(request.header.code);
         if let Some(controller) = &self.controller
             && is_admin_request(request.header.code)
-            && !self.is_external
+            && !self.is_external()
         {
             return controller.process(connection, None, &request, out);
         }
@@ -112,7 +110,7 @@ impl NamesrvRequestProcessor {
         local: &mut ConnectionState,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
-        if self.is_external && !external::SERVED.contains(&command.code) {
+        if self.is_external() && !external::SERVED.contains(&command.code) {
             return Some(RemotingCommand::error(
                 response::NO_PERMISSION,
                 "this port only tells clients where topics are",
@@ -134,15 +132,15 @@ impl NamesrvRequestProcessor {
             ));
         }
         Some(match command.code {
-            request::GET_ROUTEINFO_BY_TOPIC => self.route(command),
+            request::GET_ROUTEINFO_BY_TOPIC => self.route(connection, command),
             request::REGISTER_BROKER => self.register(connection, local, command),
             request::UNREGISTER_BROKER => self.unregister(command),
             request::BROKER_HEARTBEAT => self.heartbeat(command),
             request::QUERY_DATA_VERSION => self.query_data_version(command),
             request::GET_BROKER_CLUSTER_INFO => {
                 let mut info = self.state.routes.read().cluster_info();
-                if self.is_external {
-                    external::cluster_info(&mut info, &self.external_addresses());
+                if let Some(mapping) = self.address_mapping(connection) {
+                    external::cluster_info(&mut info, &mapping);
                 }
                 ok_json(&info)
             }
@@ -214,7 +212,7 @@ impl NamesrvRequestProcessor {
         })
     }
 
-    fn route(&self, command: &RemotingCommand) -> RemotingCommand {
+    fn route(&self, connection: &Connection, command: &RemotingCommand) -> RemotingCommand {
         let config = self.state.config.load();
         let topic = text(command, "topic").unwrap_or_default();
         if config.need_wait_for_service
@@ -243,8 +241,8 @@ impl NamesrvRequestProcessor {
                 format!("No topic route info in name server for the topic: {topic}\n{FAQ}");
             return RemotingCommand::error(response::TOPIC_NOT_EXIST, remark);
         };
-        if self.is_external {
-            external::route(&mut route, &self.external_addresses());
+        if let Some(mapping) = self.address_mapping(connection) {
+            external::route(&mut route, &mapping);
             if route.broker_datas.is_empty() {
                 let remark = "no broker of this topic has an address for external clients yet";
                 return RemotingCommand::error(response::SYSTEM_ERROR, remark);
@@ -272,9 +270,24 @@ impl NamesrvRequestProcessor {
         response
     }
 
-    fn external_addresses(&self) -> KvNamespace {
-        let kv = self.state.kv.read();
-        kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default()
+    fn is_external(&self) -> bool {
+        matches!(self.audience, PortAudience::External)
+    }
+
+    /// `None` if this client is told the registered addresses.
+    fn address_mapping(&self, connection: &Connection) -> Option<AddressMapping> {
+        match &self.audience {
+            PortAudience::Internal => None,
+            PortAudience::External => {
+                let kv = self.state.kv.read();
+                let table = kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default();
+                Some(Box::new(move |address: &str| table.get(address).cloned()))
+            }
+            PortAudience::Published(published) => {
+                let address = published(connection.peer().ip())?;
+                Some(Box::new(move |_: &str| Some(address.clone())))
+            }
+        }
     }
 
     fn register(
@@ -665,7 +678,7 @@ mod tests {
         let processor = NamesrvRequestProcessor {
             pending_writes: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
-            is_external: false,
+            audience: PortAudience::Internal,
             controller: None,
         };
         let address = "127.0.0.1:1".parse().unwrap();

@@ -21,6 +21,7 @@ use crate::controller::{
     ControllerRequestProcessor, ControllerServer, ControllerSettings, ControllerStartError,
     InvalidControllerKey,
 };
+use crate::external::{PortAudience, PublishedBrokerAddress};
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -92,7 +93,16 @@ impl NameServer {
     /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
     /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
-        Self::start_as(config, true)
+        Self::start_as(config, true, PortAudience::External)
+    }
+
+    /// Starts the name server of a single broker behind a port mapping. `externalListenPort` then
+    /// serves all requests, and its responses have the address that `published` returns.
+    pub async fn start_published(
+        config: NamesrvConfig,
+        published: PublishedBrokerAddress,
+    ) -> Result<Self, NamesrvStartError> {
+        Self::start_as(config, true, PortAudience::Published(published))
     }
 
     /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
@@ -100,10 +110,14 @@ impl NameServer {
     pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         config.enable_controller_in_namesrv = true;
         config.external_listen_port = 0;
-        Self::start_as(config, false)
+        Self::start_as(config, false, PortAudience::External)
     }
 
-    fn start_as(config: NamesrvConfig, serves_routes: bool) -> Result<Self, NamesrvStartError> {
+    fn start_as(
+        config: NamesrvConfig,
+        serves_routes: bool,
+        second_port: PortAudience,
+    ) -> Result<Self, NamesrvStartError> {
         let ip: IpAddr = config
             .bind_address
             .parse()
@@ -170,11 +184,11 @@ impl NameServer {
             }
         };
         let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
-        let accept = |listener: TcpListener, is_external: bool| {
+        let accept = |listener: TcpListener, audience: PortAudience| {
             let processor = Arc::new(NamesrvRequestProcessor {
                 pending_writes: in_hand.clone(),
                 state: state.clone(),
-                is_external,
+                audience,
                 controller: status.controller.clone(),
             });
             let (server, token) = (server.clone(), shutdown.clone());
@@ -187,8 +201,9 @@ impl NameServer {
         let address = bound
             .or(controller.as_ref().map(|c| c.0))
             .unwrap_or(address);
-        let mut tasks = Vec::from_iter(listener.map(|listener| accept(listener, false)));
-        tasks.extend(external.map(|listener| accept(listener, true)));
+        let mut tasks =
+            Vec::from_iter(listener.map(|listener| accept(listener, PortAudience::Internal)));
+        tasks.extend(external.map(|listener| accept(listener, second_port)));
         tasks.push(tokio::spawn(
             state.clone().run_unregistrations(waiting, shutdown.clone()),
         ));

@@ -17,6 +17,7 @@ use crate::local::commands::{
 };
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::servers::MulticallProgram;
+use crate::standalone::{self, StandaloneArgs};
 use crate::state::local_broker;
 use crate::{admin, help, kubernetes, mqadmin, output};
 
@@ -40,6 +41,8 @@ enum Command {
     Status(LocalClusterStatusArgs),
     /// Show the logs of a local cluster
     Logs(LocalPodLogsArgs),
+    /// Run name server, broker, gRPC and console in one process, for tests of applications
+    Standalone(StandaloneArgs),
     /// Print a completion script for a shell
     Completion {
         /// The shell that will load the script
@@ -118,6 +121,7 @@ impl Command {
             (Self::Up(_) | Self::Down(_) | Self::Logs(_), "namesrv") => {
                 Some("it works only with clusters that run on this computer")
             }
+            (Self::Standalone(_), _) => Some("it runs servers of its own"),
             (Self::Convert(_) | Self::Store(_), _) => Some("it reads only files"),
             #[cfg(target_os = "linux")]
             (Self::Bench(_), "namesrv") => Some("give the broker with --broker"),
@@ -237,6 +241,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             args.cluster = global.local_cluster(args.cluster);
             commands::logs(&global.data_root()?, &args)
         }
+        Command::Standalone(args) => standalone::run(&args),
         Command::Convert(args) => crate::convert::run(&args),
         Command::Store(command) => crate::store::run(&command),
         Command::Send(args) => block_on(crate::message::send(&global.name_servers()?, &args)),
@@ -353,6 +358,7 @@ mod tests {
             ("up -f x.yaml --local demo", true),
             ("-n mq:9876 down", true),
             ("logs -n mq:9876", true),
+            ("standalone -n mq:9876", true),
             ("convert -f x.yaml -n mq:9876", true),
             ("bench send -n mq:9876", true),
         ] {

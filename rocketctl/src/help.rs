@@ -4,7 +4,7 @@ use clap::Command;
 
 /// Headings, and the commands below each.
 const GROUPS: [(&str, &str); 5] = [
-    ("Local clusters", "up down status logs"),
+    ("Local clusters", "up down status logs standalone"),
     ("Messages", "send consume message dead-letter"),
     (
         "Administration",
@@ -27,6 +27,8 @@ pub(crate) const EXAMPLES: &[&str] = &[
     "down --delete-data",
     "status -o json",
     "logs -f broker-0-0",
+    "standalone --topic orders --topic payments:FIFO --group billing:FIFO",
+    "standalone --advertise localhost:10911",
     "send -t orders -m hello --tag paid -k order-17",
     "send -t reminders -m later --delay 90s",
     "send -t orders -m shipped --message-group order-17",

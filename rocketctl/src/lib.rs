@@ -6,7 +6,7 @@
 //! has the commands of upstream's tool, `message` sends and consumes, `bench` measures, `console`
 //! serves web pages, `kubernetes` is the kubectl plugin, and `convert` reads the objects of other
 //! operators. `backup` saves and restores the store of a broker, and `store` converts that of a
-//! Java DLedger group.
+//! Java DLedger group. `standalone` runs all servers in one process, for tests of applications.
 
 #[macro_use]
 mod output;
@@ -28,6 +28,7 @@ mod manifest;
 mod message;
 mod mqadmin;
 mod servers;
+mod standalone;
 mod state;
 mod store;
 mod time_args;

@@ -14,6 +14,8 @@ mod disaster;
 mod promote;
 #[path = "it/rollback.rs"]
 mod rollback;
+#[path = "it/standalone.rs"]
+mod standalone;
 #[path = "it/store.rs"]
 mod store;
 #[path = "it/tls.rs"]

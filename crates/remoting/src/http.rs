@@ -15,7 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -46,6 +47,12 @@ const METRICS_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The paths that are missing without the port, for messages.
 const SERVED_PATHS: &str = "/livez, /readyz, /startupz and /metrics";
 
+/// The port of a `Host` header that has none.
+const DEFAULT_HTTP_PORT: u16 = 80;
+
+/// Content type of all responses but the metrics.
+const PLAIN: &str = "text/plain; charset=utf-8";
+
 /// Content type of the metrics.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -72,6 +79,50 @@ pub trait HealthCheck: Send + Sync + 'static {
     /// Metrics in OpenMetrics format. This may block; it has a thread of its own, and is called
     /// once at a time.
     fn metrics(&self) -> String;
+}
+
+/// Answers `GET /readyz` at a port that otherwise serves remoting.
+pub trait ReadinessProbe: std::fmt::Debug + Send + Sync + 'static {
+    /// `endpoint` is the `host:port` by which `client` has reached the port, according to the
+    /// header `Host`. Remoting has no such header.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the process should get no traffic.
+    fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), String>;
+}
+
+/// Serves one request of `client`, and closes the connection.
+pub(crate) async fn serve_readiness(stream: TcpStream, client: IpAddr, probe: &dyn ReadinessProbe) {
+    let respond = |request: Request<Incoming>| {
+        let response = if request.uri().path() == "/readyz" {
+            probe_response(probe.ready(client, endpoint(&request)))
+        } else {
+            not_found()
+        };
+        std::future::ready(Ok::<_, Infallible>(response))
+    };
+    let served = connection_builder()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service_fn(respond));
+    if let Err(error) = served.await {
+        tracing::debug!(%error, "HTTP connection ended");
+    }
+}
+
+fn endpoint(request: &Request<Incoming>) -> Option<String> {
+    let authority = Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok()?;
+    let port = authority.port_u16().unwrap_or(DEFAULT_HTTP_PORT);
+    Some(format!("{}:{port}", authority.host()))
+}
+
+fn connection_builder() -> hyper::server::conn::http1::Builder {
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES);
+    builder
 }
 
 /// A running HTTP server. Dropping it stops it.
@@ -289,11 +340,8 @@ impl HttpConnectionSet {
         B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
         self.make_room();
-        let served = hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT)
-            .max_buf_size(MAX_HEADER_BYTES)
-            .serve_connection(TokioIo::new(stream), service_fn(respond));
+        let served =
+            connection_builder().serve_connection(TokioIo::new(stream), service_fn(respond));
         let task = self.tasks.spawn(async move {
             if let Err(error) = served.await {
                 tracing::debug!(%error, "HTTP connection ended");
@@ -331,15 +379,6 @@ async fn handle_request(
     health: Arc<dyn HealthCheck>,
     collector: Arc<Semaphore>,
 ) -> Response<Full<Bytes>> {
-    let text = |status: StatusCode, text: String, kind: &'static str| {
-        let mut response = Response::new(Full::new(Bytes::from(text)));
-        *response.status_mut() = status;
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-        response
-    };
-    const PLAIN: &str = "text/plain; charset=utf-8";
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text(StatusCode::METHOD_NOT_ALLOWED, String::new(), PLAIN);
     }
@@ -353,8 +392,25 @@ async fn handle_request(
                 None => text(StatusCode::INTERNAL_SERVER_ERROR, String::new(), PLAIN),
             };
         }
-        _ => return text(StatusCode::NOT_FOUND, "not found\n".to_owned(), PLAIN),
+        _ => return not_found(),
     };
+    probe_response(verdict)
+}
+
+fn text(status: StatusCode, text: String, kind: &'static str) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+fn not_found() -> Response<Full<Bytes>> {
+    text(StatusCode::NOT_FOUND, "not found\n".to_owned(), PLAIN)
+}
+
+fn probe_response(verdict: Result<(), String>) -> Response<Full<Bytes>> {
     match verdict {
         Ok(()) => text(StatusCode::OK, "ok\n".to_owned(), PLAIN),
         Err(reason) => text(

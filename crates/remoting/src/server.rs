@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::SharedConnectionState;
 pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
+use crate::http;
 use crate::listen::canonical;
 use crate::tls::{MaybeTlsStream, RejectedTlsConnection};
 
@@ -132,6 +133,22 @@ async fn serve_tcp<S: RemotingService>(
 ) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(peer = %connection.peer(), %error, "TCP_NODELAY not set");
+    }
+    if let Some(probe) = &config.readiness {
+        let mut first = [0];
+        tokio::select! {
+            () = shared.stopped() => return,
+            peeked = tokio::time::timeout(config.idle, stream.peek(&mut first)) => if peeked.is_err() { return },
+        }
+        // A frame that began like `GET` would be far too long.
+        if first == *b"G" {
+            let served = http::serve_readiness(stream, connection.peer().ip(), &**probe);
+            tokio::select! {
+                () = shared.stopped() => {}
+                () = Box::pin(served) => {}
+            }
+            return;
+        }
     }
     let stream = match &config.tls {
         None => MaybeTlsStream::Plain(stream),

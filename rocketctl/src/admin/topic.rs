@@ -189,7 +189,7 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
     }
 }
 
-fn check_name(topic: &str) -> Result<()> {
+pub(crate) fn check_name(topic: &str) -> Result<()> {
     ensure!(
         is_valid_name(topic),
         "`{topic}` is not a topic name: 1 to {MAX_NAME_LENGTH} letters, digits, '-', '_', '%' or '|'"

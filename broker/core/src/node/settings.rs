@@ -14,6 +14,7 @@ use config::broker::{
 };
 use config::key::{REDACTED, Redacted};
 use protocol::body::UserInfo;
+use remoting::http::ReadinessProbe;
 use remoting::proxy_protocol::TrustedProxies;
 use remoting::tls::{self, TlsContext};
 use remoting::{Credentials, HostResolver};
@@ -112,6 +113,7 @@ impl BrokerSettings {
             advertised,
             host_for_clients,
             trusted_proxies,
+            readiness: None,
             delay_levels,
             delete_when,
             shutdown_drain: Duration::from_millis(
@@ -496,6 +498,8 @@ pub struct BrokerSettings {
 
     /// `proxyProtocolTrustedAddresses`.
     pub trusted_proxies: TrustedProxies,
+    /// Set if the main port also answers `GET /readyz`.
+    pub readiness: Option<Arc<dyn ReadinessProbe>>,
     /// Delays of the levels, beginning with level 1.
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.

@@ -8,6 +8,7 @@ use memory::MemoryBudget;
 use protocol::MAX_FRAME;
 
 use super::{Connection, RemotingRequestView};
+use crate::http::ReadinessProbe;
 use crate::proxy_protocol::TrustedProxies;
 use crate::tls::TlsContext;
 
@@ -43,6 +44,8 @@ pub struct ServerConfig {
     pub tls: Option<Arc<TlsContext>>,
     /// Set if connections may begin with a header of the PROXY protocol. Default: none.
     pub proxy_protocol: Option<TrustedProxies>,
+    /// Set if the port also answers `GET /readyz`. Default: none.
+    pub readiness: Option<Arc<dyn ReadinessProbe>>,
 }
 
 impl Default for ServerConfig {
@@ -58,6 +61,7 @@ impl Default for ServerConfig {
             linger: Duration::from_secs(1),
             tls: None,
             proxy_protocol: None,
+            readiness: None,
         }
     }
 }

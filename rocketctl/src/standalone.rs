@@ -1,0 +1,320 @@
+//! The command `standalone`: name server, broker, gRPC and console in one process, as the container
+//! of an application's tests.
+//!
+//! Behind a port mapping, the process does not know where clients reach it. gRPC clients say so in
+//! their requests. Remoting clients do not, but the HTTP request with which a test waits for the
+//! container does; so the broker's port answers it, and [`PublishedPorts`] remembers its `Host`.
+//! Broker and console use another port of the name server, which names the broker's own address.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use admin::{AdminClient, attribute_changes};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use broker::{Broker, BrokerConfig, BrokerSettings};
+use clap::Args;
+use namesrv::{NameServer, NamesrvConfig};
+use parking_lot::Mutex;
+use protocol::body::{PERM_READ, PERM_WRITE, SubscriptionGroupConfig, TopicConfig};
+use remoting::RemotingClient;
+use remoting::http::ReadinessProbe;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::console::ConsoleServer;
+
+/// The beginning of the line that is printed when everything serves.
+const READY_LINE: &str = "RocketCluster is ready";
+/// Log files are allocated when they are created, and a test needs little room.
+const LOG_FILE_BYTES: i64 = 64 * 1024 * 1024;
+/// Limit of the hosts whose way to the broker is remembered; a further one replaces the oldest.
+const MAX_CLIENT_HOSTS: usize = 256;
+/// Limit of the first registration, and of each request that creates a topic or a group. They go to
+/// this process, but wait for its disk.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Args, Debug)]
+pub(crate) struct StandaloneArgs {
+    /// Create this topic; may be repeated. TYPE is the kind of messages that gRPC clients send to
+    /// it: NORMAL (default), FIFO, DELAY, TRANSACTION, PRIORITY or MIXED
+    #[arg(short = 't', long = "topic", value_name = "NAME[:TYPE]", value_delimiter = ',', value_parser = topic)]
+    topics: Vec<TopicConfig>,
+    /// Number of queues of these topics
+    #[arg(short = 'q', long, default_value_t = 8)]
+    queues: u16,
+    /// Create this consumer group; may be repeated. With FIFO, its gRPC consumers get the messages
+    /// of a message group in order
+    #[arg(short = 'g', long = "group", value_name = "NAME[:FIFO]", value_delimiter = ',', value_parser = group)]
+    groups: Vec<SubscriptionGroupConfig>,
+    /// Where remoting clients of other hosts reach the broker (default: where their host has
+    /// requested /readyz from the broker's port, or else the broker's own address)
+    #[arg(long, value_name = "HOST:PORT", value_parser = endpoint)]
+    advertise: Option<String>,
+    /// Properties file of the broker. Variables such as ROCKETMQ_LISTEN_PORT set its keys, too
+    #[arg(short = 'c', long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Directory for messages and settings
+    #[arg(long, value_name = "DIR", default_value = "data")]
+    dir: PathBuf,
+    /// Port of the name server
+    #[arg(long, value_name = "PORT", default_value_t = NamesrvConfig::default().listen_port, value_parser = clap::value_parser!(u16).range(1..))]
+    namesrv_port: u16,
+    /// Port of the console
+    #[arg(long, value_name = "PORT", default_value_t = console::DEFAULT_PORT)]
+    console_port: u16,
+}
+
+/// The broker checks the type.
+fn topic(text: &str) -> Result<TopicConfig> {
+    let (name, kind) = text.split_once(':').unwrap_or((text, "NORMAL"));
+    crate::admin::topic::check_name(name)?;
+    Ok(TopicConfig {
+        attributes: BTreeMap::from([("message.type".to_owned(), kind.to_uppercase())]),
+        ..TopicConfig::new(name, 0, PERM_READ | PERM_WRITE)
+    })
+}
+
+fn group(text: &str) -> Result<SubscriptionGroupConfig> {
+    let (name, order) = text.split_once(':').unzip();
+    ensure!(
+        order.is_none_or(|order| order.eq_ignore_ascii_case("FIFO")),
+        "NAME or NAME:FIFO is expected"
+    );
+    Ok(SubscriptionGroupConfig {
+        consume_message_orderly: order.is_some(),
+        ..SubscriptionGroupConfig::new(name.unwrap_or(text))
+    })
+}
+
+fn endpoint(text: &str) -> Result<String> {
+    let (host, port) = text.rsplit_once(':').unwrap_or_default();
+    ensure!(
+        !host.is_empty() && port.parse::<u16>().is_ok(),
+        "an address such as localhost:10911 is expected"
+    );
+    Ok(text.to_owned())
+}
+
+/// Where the remoting clients of each host reach the broker.
+#[derive(Debug, Default)]
+struct PublishedPorts {
+    /// `--advertise`.
+    configured: Option<String>,
+    /// What the readiness requests of these hosts have said, the oldest first. So a host can
+    /// mislead only its own clients.
+    learned: Mutex<VecDeque<(IpAddr, String)>>,
+    is_ready: AtomicBool,
+}
+
+impl PublishedPorts {
+    /// `None` stands for the broker's own address.
+    fn broker_address(&self, client: IpAddr) -> Option<String> {
+        // A command inside the container may not reach the published port.
+        let configured = self.configured.clone().filter(|_| !client.is_loopback());
+        configured.or_else(|| {
+            let learned = self.learned.lock();
+            let found = learned.iter().find(|(host, _)| *host == client);
+            found.map(|(_, endpoint)| endpoint.clone())
+        })
+    }
+}
+
+impl ReadinessProbe for PublishedPorts {
+    fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), String> {
+        if let Some(endpoint) = endpoint {
+            let mut learned = self.learned.lock();
+            learned.retain(|(host, _)| *host != client);
+            if learned.len() == MAX_CLIENT_HOSTS {
+                learned.pop_front();
+            }
+            learned.push_back((client, endpoint));
+        }
+        if self.is_ready.load(Ordering::Acquire) {
+            Ok(())
+        } else {
+            Err("starting or stopping".to_owned())
+        }
+    }
+}
+
+/// Runs the servers until SIGTERM or SIGINT.
+pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
+    broker::cli::init_logging();
+    let settings = broker::cli::embedded_settings(args.config.as_deref(), |config| {
+        *config = BrokerConfig {
+            broker_name: "broker-a".to_owned(),
+            store_path_root_dir: args.dir.join("store").display().to_string(),
+            mapped_file_size_commit_log: LOG_FILE_BYTES,
+            use_endpoint_port_from_request: true,
+            // There is no other broker to which consumers could move.
+            shutdown_drain_ms: 0,
+            ..config.clone()
+        };
+    })?;
+    broker::cli::runtime(&settings)?.block_on(serve(args, settings))
+}
+
+async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()> {
+    // The first process of a container gets only signals that it handles.
+    let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+    let ports = Arc::new(PublishedPorts {
+        configured: args.advertise.clone(),
+        ..PublishedPorts::default()
+    });
+    let console = ConsoleServer::open(
+        SocketAddr::new(settings.bind_address, args.console_port),
+        console::ConsoleSettings {
+            allow_changes: true,
+            sign_in: settings.raw.acl_enable || settings.raw.authentication_enabled,
+            ..console::ConsoleSettings::default()
+        },
+    )?;
+    let name_server = start_name_server(args, &settings, Arc::clone(&ports)).await?;
+    settings.raw.namesrv_addr = reachable(name_server.address()).to_string();
+    settings.readiness = Some(Arc::clone(&ports) as _);
+    let broker = Broker::start(settings).await?;
+
+    let announce = async {
+        create_topics_and_groups(args, &broker).await?;
+        let (node, console_port) = (&broker.state.node, console.address().port());
+        let config = node.config();
+        console.spawn(config.namesrv_addr.clone())?;
+        ports.is_ready.store(true, Ordering::Release);
+        // Tests that were written for upstream's image wait for this line.
+        tell!("{}", broker::cli::boot_line(&broker));
+        tell!(
+            "{READY_LINE}: name server on port {}, broker on {}, gRPC on {}, console on {console_port}",
+            args.namesrv_port,
+            node.listen_address().port(),
+            config.grpc_server_port
+        );
+        std::future::pending::<Result<()>>().await
+    };
+    let result = tokio::select! {
+        failed = announce => failed,
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    };
+    ports.is_ready.store(false, Ordering::Release);
+    broker.shutdown().await;
+    name_server.shutdown().await;
+    result
+}
+
+async fn start_name_server(
+    args: &StandaloneArgs,
+    broker: &BrokerSettings,
+    ports: Arc<PublishedPorts>,
+) -> Result<NameServer> {
+    let config = NamesrvConfig {
+        bind_address: broker.bind_address.to_string(),
+        listen_port: 0,
+        external_listen_port: args.namesrv_port,
+        http_port: 0,
+        kv_config_path: args.dir.join("namesrv/kvConfig.json"),
+        config_store_path: args.dir.join("namesrv/namesrv.properties"),
+        tls_config_file: broker.raw.tls_config_file.clone(),
+        tls_options: broker.tls_options.clone(),
+        ..NamesrvConfig::default()
+    };
+    let published = Arc::new(move |client: IpAddr| ports.broker_address(client));
+    // The message of this error contains its cause already.
+    NameServer::start_published(config, published)
+        .await
+        .map_err(|error| anyhow!("the name server cannot start: {error}"))
+}
+
+/// Where this process reaches one of its own ports.
+fn reachable(listening: SocketAddr) -> SocketAddr {
+    if listening.ip().is_unspecified() {
+        (Ipv4Addr::LOCALHOST, listening.port()).into()
+    } else {
+        listening
+    }
+}
+
+/// Returns when the name server knows the broker and these topics. Those of an earlier start are
+/// changed to what the options say.
+async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Result<()> {
+    let node = &broker.state.node;
+    tokio::time::timeout(SETUP_TIMEOUT, node.registrar.wait_registered())
+        .await
+        .context("the broker cannot register with the name server")?;
+    let address = reachable(node.listen_address()).to_string();
+    let mut client = crate::client::client(&address);
+    client.credentials = client.credentials.or(node.settings.credentials.clone());
+    let admin = AdminClient::new(
+        RemotingClient::new(client),
+        node.config().namesrv_addr.clone(),
+    )
+    .with_timeout(SETUP_TIMEOUT);
+    // Groups come first: whoever waits for the last topic may use everything.
+    for group in &args.groups {
+        admin
+            .create_subscription_group(&address, group)
+            .await
+            .with_context(|| format!("cannot create the group {}", group.group_name))?;
+    }
+    for topic in &args.topics {
+        let topic = TopicConfig {
+            read_queue_nums: args.queues.into(),
+            write_queue_nums: args.queues.into(),
+            ..topic.clone()
+        };
+        let name = &topic.topic_name;
+        let known = broker.state.metadata.topics.get(name);
+        let mut before = known.map_or_else(BTreeMap::new, |known| known.config.attributes.clone());
+        before.retain(|key, _| topic.attributes.contains_key(key));
+        let changes = attribute_changes(&before, &topic.attributes);
+        admin
+            .change_topic(&address, &topic, changes.as_deref())
+            .await
+            .with_context(|| format!("cannot create the topic {name}"))?;
+        // The broker waits only a second for a name server that is slow.
+        while admin.topic_route(name).await?.is_none() {
+            tokio::time::sleep(ROUTE_POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn probe(ports: &PublishedPorts, client: IpAddr, endpoint: &str) {
+        ports.ready(client, Some(endpoint.to_owned())).unwrap_err();
+    }
+
+    #[test]
+    fn each_host_is_told_its_own_way_to_the_broker() {
+        let ports = PublishedPorts::default();
+        let (gateway, neighbour) = ([172, 17, 0, 1].into(), [172, 17, 0, 3].into());
+        probe(&ports, gateway, "localhost:32768");
+        probe(&ports, gateway, "localhost:32769");
+        assert_eq!(ports.broker_address(gateway).unwrap(), "localhost:32769");
+        assert_eq!(ports.broker_address(neighbour), None);
+
+        for host in 0..MAX_CLIENT_HOSTS as u32 {
+            probe(&ports, Ipv4Addr::from(host).into(), "mq:10911");
+        }
+        assert_eq!(ports.broker_address(gateway), None);
+    }
+
+    #[test]
+    fn a_configured_address_counts_for_all_other_hosts() {
+        let ports = PublishedPorts {
+            configured: Some("mq.example.org:20911".to_owned()),
+            ..PublishedPorts::default()
+        };
+        let node = [10, 0, 0, 1].into();
+        probe(&ports, node, "10.1.0.7:10911");
+        assert_eq!(ports.broker_address(node), ports.configured);
+        assert_eq!(ports.broker_address(Ipv4Addr::LOCALHOST.into()), None);
+    }
+}
