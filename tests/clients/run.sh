@@ -6,12 +6,14 @@
 #
 #   tests/clients/run.sh                  everything
 #   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger
+#                                         and those of the directory frameworks: spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8
 #   SCENARIOS=sync,pull tests/clients/run.sh java-4.9.8
 #   SERVERS=java tests/clients/run.sh     the same with upstream servers (SERVERS_VERSION=4.9.7 or 5.3.3), to check the tests themselves
 #   NAMESRV=ours SERVERS=java …           our name server with upstream brokers
 #   KEEP=1                                keeps the cluster's directories after a success, too
 #   RECORD=1 SERVERS=java SERVERS_VERSION=5.3.3 tests/clients/run.sh mqadmin-5.3.3
 #                                         records the expected output of mqadmin 5.3.3; the same for mqadmin-4.9.8
+#   UPDATE_DOCS=1 tests/clients/run.sh …  writes the results of these parts into docs/compatibility.md; otherwise a difference is a failure
 #   tests/clients/run.sh prepare          only fetches and builds what the tests need besides our servers
 #
 # No limit depends on the machine's speed: the number of cores limits how many parts run at once, and a wait fails only when nothing has changed for a long time.
@@ -22,9 +24,11 @@ cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
 out=$cache/clients
 prepare=
 [ "${1:-}" != prepare ] || { prepare=yes; shift; }
+frameworks=(spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8) # PROFILE-VERSION of frameworks/pom.xml
 parts=("$@")
 [ ${#parts[@]} -gt 0 ] || parts=(java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger)
 servers=${SERVERS:-ours}
+[ $# -gt 0 ] || parts+=("${frameworks[@]}")
 servers_version=${SERVERS_VERSION:-4.9.7}
 work=$out/run-$$
 mkdir -p "$work"
@@ -40,14 +44,15 @@ package() { # package NAME VERSION POM-DIR
   if [ "$(cat "$dir/stamp" 2>/dev/null)" != "$sum" ]; then
     now "fetching and building $1 $2 with Maven"
     rm -rf "$dir"
-    mvn -q -B -f "$3/pom.xml" package -Drocketmq.version="$2" -Dout="$dir" || { say "Maven could not build $1 $2"; return 1; }
+    mvn -q -B -f "$3/pom.xml" package -Dclient="$1" -Drocketmq.version="$2" -Dout="$dir" || { say "Maven could not build $1 $2"; return 1; }
     printf '%s\n' "$sum" > "$dir/stamp"
   fi
 }
 if [ "$servers" = java ]; then # the parts that combine ours with upstream make no sense here
-  for i in "${!parts[@]}"; do case ${parts[i]} in store-* | replication | dledger | mqadmin-ours | secured-* | users-* | grpc-*) unset 'parts[i]' ;; esac; done
+  for i in "${!parts[@]}"; do case ${parts[i]} in store-* | replication | dledger | mqadmin-ours | secured-* | users-* | grpc-* | spring-grpc-*) unset 'parts[i]' ;; esac; done
 fi
 packages=()
+for p in "${frameworks[@]}"; do if has "$p"; then packages+=("${p%-*} ${p##*-} frameworks"); fi; done
 for v in 4.9.8 5.3.3; do if has "[!s]*-$v" || has "secured-$v" || { [ $v = 5.3.3 ] && has mqadmin-ours; } || has dledger || { [ $v = 4.9.8 ] && { has 'store-*' || has replication; }; }; then packages+=("java $v java"); fi; done
 for v in 4.9.7 5.3.3; do
   if has "store-$v" || has replication || { [ $v = 4.9.7 ] && has dledger; } || { [ "$servers" = java ] && [ "$servers_version" = $v ]; }; then packages+=("servers $v java/servers"); fi
@@ -264,6 +269,7 @@ collect() {
   [ -n "$closing" ] || { say "FAIL $name: ended without its closing line, exit code $(cat "$work/$name.rc" 2>/dev/null)"; tail -n 20 "$work/$name.err"; }
   passed=$((passed + p)) failed=$((failed + f))
   [ "$f" -eq 0 ] || broken+=("$name")
+  if [ "$f" -eq 0 ]; then echo passes; else echo fails; fi > "$work/$name.result"
 }
 # Compares the output of all commands of mqadmin, or of "rocketctl mqadmin", which prints the same as version 5.3.3.
 commands() { # commands PART
@@ -273,6 +279,7 @@ commands() { # commands PART
   client "$version" mqadmin --dir "$work/$1/home" --text "$texts/$version.txt" --record "${RECORD:-}" --program "$program" --only "${COMMANDS:-}"
 }
 grpc=($net.11:30911:38081 $net.12:30911:38081) # what the 5.x clients need to know of the brokers
+[ "$servers" != java ] || grpc=(127.0.0.1:20911:0 127.0.0.1:21011:0)
 begin() { # starts these parts if they are selected
   local name
   for name in "$@"; do
@@ -281,6 +288,7 @@ begin() { # starts these parts if they are selected
       java-*) part "$name" client "${name#*-}" scenarios --only "${SCENARIOS:-}" --suffix "j${name//[^0-9]/}" ;;
       binary-*) jvm_extra=-Drocketmq.serialize.type=ROCKETMQ part "$name" client "${name#*-}" scenarios --suffix "b${name//[^0-9]/}" \
         --only "${SCENARIOS:-sync,async,batch,pull,tags,delay-levels,query-by-id-and-key,offset-search,refusals}" ;;
+      spring-* | alibaba-*) part "$name" java "${open[@]}" -Xmx512m -Duser.home="$work" -jar "$out/$name/lib/rocketcluster-clients.jar" "$namesrv" "${grpc[@]}" ;;
       go) part go "$out/go-clients" -namesrv "$namesrv" ;;
       python | node) HOME=$work part "$name" "$name/run.sh" "$out" "$namesrv" ;;
       grpc-java) part "$name" java -Xmx512m -Duser.home="$work" -cp "$out/grpc-java-5.2.2/lib/*" rocketcluster.clients.Grpc "${grpc[@]}" ;;
@@ -557,10 +565,13 @@ if has grpc-dledger; then start_members broker-e $net.5:$namesrv_port 41; fi
 if has dledger; then start_namesrv $net.3 namesrv-d; start_members broker-d $net.3:$namesrv_port 21; start_old_group; wait_for "the old group's registration" old_one; fi
 # The long parts begin early, so that none of them runs alone at the end.
 begin java-4.9.8 java-5.3.3 store-5.3.3 go replication store-4.9.7 dledger mqadmin-5.3.3 python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-ours users-5.3.3 secured-4.9.8 secured-5.3.3 secured-go
+begin "${frameworks[@]}"
+end "${frameworks[@]}"
 end java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours
 begin benchmark-4.9.8 benchmark-5.3.3
 end benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3
 alive
+if [ "$servers${SCENARIOS:-}${COMMANDS:-}" = ours ] && ! ./compatibility.sh "$work"; then failed=$((failed + 1)) broken+=(compatibility); fi
 say "$passed passed, $failed failed in $((SECONDS - began)) s"
 if [ $failed -gt 0 ]; then say "failures in: ${broken[*]}; logs in $work"; exit 1; fi
 [ $passed -gt 0 ] || { say "nothing ran"; exit 1; }
