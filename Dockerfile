@@ -1,6 +1,6 @@
 # syntax=docker/dockerfile:1
 # One image for each program: docker build --target mqbroker -t mqbroker . (also mqnamesrv, operator, rocketctl).
-# Each image contains only one static binary, without a shell or libc. It runs as a non-root user on a read-only root file system. Images of servers also have
+# Each image contains only one static binary, without a shell or libc. It runs as a non-root user on a read-only root file system. Images that can run servers also have
 # an empty directory /data, so that a volume that Docker creates there belongs to their user.
 # deploy/images.sh builds the same images from this file without a Docker engine.
 FROM rust:1.95-bookworm AS build
@@ -36,5 +36,6 @@ ENTRYPOINT ["/mqbroker"]
 
 FROM scratch AS rocketctl
 COPY --from=build /out/rocketctl /rocketctl
+COPY --from=build --chown=65532:65532 /out/data /data
 USER 65532:65532
 ENTRYPOINT ["/rocketctl"]

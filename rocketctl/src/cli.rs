@@ -402,6 +402,19 @@ mod tests {
     }
 
     #[test]
+    fn the_console_of_the_compose_example_listens_on_its_published_port() {
+        let file = include_str!("../../examples/compose/2m-2s-sync/docker-compose.yml");
+        let file: serde_json::Value = serde_saphyr::from_str(file).unwrap();
+        let service = &file["services"]["console"];
+        let command = service["command"].as_array().unwrap();
+        let mut words = vec!["rocketctl"];
+        words.extend(command.iter().map(|word| word.as_str().unwrap()));
+        is_command(&words).unwrap();
+        assert!(words.contains(&"--listen=0.0.0.0:8080"));
+        assert_eq!(service["ports"][0], "8080:8080");
+    }
+
+    #[test]
     fn the_commands_that_help_with_an_alert_exist() {
         let page = include_str!("../../docs/monitoring.md");
         // Whole lines of examples, and commands within sentences.

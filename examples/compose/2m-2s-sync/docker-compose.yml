@@ -1,6 +1,6 @@
 # The mode 2m-2s-sync with docker-compose: two name servers, and two masters with a slave each. An acknowledged message is on two brokers.
 #
-#   docker compose up -d
+#   docker compose up -d         # the console is at http://localhost:8080/
 #   docker compose run --rm rocketctl cluster list
 #   docker compose run --rm rocketctl send --topic hello --body world --count 3
 #   docker compose run --rm rocketctl consume --topic hello --from-first --count 3
@@ -65,6 +65,18 @@ services:
     ports: ["10939:10939", "10941:10941", "10942:10942"]
     volumes: [./conf/broker-b-s.properties:/etc/rocketmq/broker.properties:ro, broker-b-s:/data]
     networks: {rocketmq: {ipv4_address: 172.29.76.24}}
+
+  # Like the brokers, it asks for no password.
+  console:
+    image: ${IMAGES:-rocketcluster}/rocketctl:${TAG:-dev}
+    command: [console, "--namesrv=namesrv-0:9876;namesrv-1:9876", "--listen=0.0.0.0:8080", --allow-changes]
+    ports: ["8080:8080"]
+    depends_on: [namesrv-0, namesrv-1]
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    networks: {rocketmq: {ipv4_address: 172.29.76.31}}
 
   # For single commands: docker compose run --rm rocketctl COMMAND
   rocketctl:
