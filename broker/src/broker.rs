@@ -733,6 +733,7 @@ pub(crate) fn build(
             precision_ms: raw.timer_precision_ms.into(),
             roll_window_slots: raw.timer_roll_window_slot.into(),
             log_file_size: raw.mapped_file_size_timer_log.unsigned_abs().into(),
+            follows_rocksdb: raw.timer_rocksdb_enable,
         },
         Arc::clone(&store),
         Arc::clone(&clock),

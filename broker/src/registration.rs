@@ -955,15 +955,24 @@ impl RegistrationRequest {
         let restricted = self.allowed & read_write != read_write;
         let row = |topic: &Arc<Topic>| {
             let mut config = topic.config.clone();
+            config.mapping_detail = None;
             if restricted {
                 config.perm &= self.allowed;
             }
             (config.topic_name.clone(), config)
         };
+        let mappings: BTreeMap<_, _> = topics
+            .iter()
+            .filter_map(|topic| {
+                let mapping = topic.config.mapping_detail.as_ref()?;
+                Some((topic.name().to_owned(), mapping.info()))
+            })
+            .collect();
         let body = RegisterBrokerBody {
             topic_config_serialize_wrapper: TopicConfigSerializeWrapper {
                 data_version,
                 topic_config_table: topics.iter().map(row).collect(),
+                topic_queue_mapping_info_map: (!mappings.is_empty()).then_some(mappings),
                 ..Default::default()
             },
             ..Default::default()
@@ -1164,6 +1173,10 @@ fn frame_end(topics: &[Arc<Topic>], start: usize) -> usize {
     let mut bytes = 0;
     let fits = |topic: &&Arc<Topic>| {
         let attributes = topic.config.attributes.iter();
+        let mapping = topic.config.mapping_detail.as_ref();
+        bytes += mapping.map_or(0, |mapping| {
+            json::to_vec(&mapping.info(), json::JsonQueueKeyStyle::Escaped).len()
+        });
         bytes += TOPIC_BYTES
             + 2 * topic.name().len()
             + attributes

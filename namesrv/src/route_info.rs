@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use protocol::body::{
     BrokerData, ClusterInfo, DataVersion, PERM_READ, PERM_WRITE, QueueData, TopicConfig,
-    TopicQueueMappingInfo, TopicRouteData,
+    TopicRouteData,
 };
 use protocol::constants::MASTER_ID;
+use protocol::static_topic::TopicQueueMappingInfo;
 
 use self::queues::{BrokerQueueData, TopicQueueList};
 
@@ -237,7 +238,7 @@ impl RouteInfoManager {
                 .live
                 .get(&key)
                 .is_none_or(|l| l.data_version != r.data_version);
-            if options.delete_topic_with_registration && r.mappings.is_empty() {
+            if options.delete_topic_with_registration {
                 self.delete_missing(&r);
             }
             for (topic, config) in &r.topics {
@@ -264,14 +265,7 @@ impl RouteInfoManager {
                     }
                 }
             }
-            if first || changed {
-                for (topic, mapping) in &r.mappings {
-                    self.mappings
-                        .entry(topic.clone())
-                        .or_default()
-                        .insert(broker_name.clone(), mapping.clone());
-                }
-            }
+            self.update_mappings(&r);
         }
 
         let live = BrokerLiveInfo {
@@ -335,6 +329,31 @@ impl RouteInfoManager {
                     .saturating_add(live.heartbeat_timeout_ms)
                     >= now_ms
         })
+    }
+
+    /// Takes the mappings of static topics. A complete table also ends those that it lacks, or a new
+    /// topic of the same name would look static.
+    fn update_mappings(&mut self, r: &BrokerRegistration) {
+        let is_covered = |topic: &str| match &r.part {
+            Some(part) => {
+                part.after.as_deref().is_none_or(|after| topic > after)
+                    && part.up_to.as_deref().is_none_or(|up_to| topic <= up_to)
+            }
+            None => is_full_registration(&r.topics),
+        };
+        self.remove_mappings(|topic, broker| broker == r.broker_name && is_covered(topic));
+        for (topic, mapping) in &r.mappings {
+            let brokers = self.mappings.entry(topic.clone()).or_default();
+            brokers.insert(r.broker_name.clone(), mapping.clone());
+        }
+    }
+
+    /// `is_gone` gets the names of the topic and the broker.
+    fn remove_mappings(&mut self, is_gone: impl Fn(&str, &str) -> bool) {
+        self.mappings.retain(|topic, brokers| {
+            brokers.retain(|broker, _| !is_gone(topic, broker));
+            !brokers.is_empty()
+        });
     }
 
     /// Removes the topics that a broker's complete table no longer contains.
@@ -429,10 +448,7 @@ impl RouteInfoManager {
                 }
                 queues.retain(|name| !removed.contains(name))
             });
-            self.mappings.retain(|_, brokers| {
-                brokers.retain(|name, _| !removed.contains(name.as_str()));
-                !brokers.is_empty()
-            });
+            self.remove_mappings(|_, broker| removed.contains(broker));
         }
         smallest_left
             .into_iter()
@@ -669,6 +685,9 @@ impl RouteInfoManager {
                     self.topics.remove(topic);
                 }
             }
+        }
+        if !self.topics.contains_key(topic) {
+            self.mappings.remove(topic);
         }
     }
 

@@ -655,7 +655,9 @@ impl CliConsumer {
             expression_type: Some("TAG".to_owned()),
             ..PullMessageRequestHeader::default()
         };
-        let request = RemotingCommand::request(request_code::PULL_MESSAGE).with_header(&header);
+        let request = RemotingCommand::request(request_code::PULL_MESSAGE)
+            .for_physical_queue()
+            .with_header(&header);
         let response = self
             .admin
             .client()

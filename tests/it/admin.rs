@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use admin::{MessageKeyKind, MessageQuery};
 use harness::{TestCluster, eventually, send_request};
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::header::SendMessageResponseHeader;
@@ -107,7 +108,10 @@ async fn topics_groups_and_messages_are_administered() {
     assert_eq!(viewed, messages[1]);
     let found = eventually("the index has the key", async || {
         let found = admin
-            .query_message(broker, "Orders", "k1", 32, (0, i64::MAX), false)
+            .query_message(
+                broker,
+                &MessageQuery::new("Orders", MessageKeyKind::Key, "k1", 32),
+            )
             .await
             .unwrap();
         (!found.is_empty()).then_some(found)
@@ -115,7 +119,10 @@ async fn topics_groups_and_messages_are_administered() {
     .await;
     assert_eq!(found, messages[..1]);
     let by_unique_key = admin
-        .query_message(broker, "Orders", "Uk2", 32, (0, i64::MAX), true)
+        .query_message(
+            broker,
+            &MessageQuery::new("Orders", MessageKeyKind::UniqueKey, "Uk2", 32),
+        )
         .await
         .unwrap();
     assert_eq!(by_unique_key, messages[1..]);

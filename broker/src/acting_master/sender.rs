@@ -92,6 +92,7 @@ fn request(
         broker_name: Some(to.broker_name.clone()),
     };
     RemotingCommand::request(request_code::SEND_MESSAGE_V2)
+        .for_physical_queue()
         .with_header(&header)
         .with_body(record.body.to_vec())
 }

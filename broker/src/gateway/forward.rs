@@ -113,6 +113,7 @@ impl GrpcGateway {
             ..SendMessageRequestHeader::default()
         };
         let request = RemotingCommand::request(request_code::SEND_MESSAGE)
+            .for_physical_queue()
             .with_header(&header)
             .with_body(sent.body);
         let response = link.send(broker, principal, request);

@@ -491,6 +491,7 @@ async fn push_commits_to_master(
             continue;
         }
         let request = RemotingCommand::request(request_code::UPDATE_CONSUMER_OFFSET)
+            .for_physical_queue()
             .with_ext("consumerGroup", &group)
             .with_ext("topic", &topic)
             .with_ext("queueId", queue_id.to_string())

@@ -290,7 +290,11 @@ fn attempt_in_memory(
                 break 'sources;
             }
             let id = if highest_first && source == PopTopicKind::Topic {
-                queues - 1 - at
+                if broker.node.config().priority_order_asc {
+                    queues - 1 - at
+                } else {
+                    at
+                }
             } else {
                 (first + at) % queues
             };
@@ -982,8 +986,35 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
                         }
                     };
                     next < queue.max_offset()
+                        && (source != PopTopicKind::Topic || may_match(broker, job, queue, next))
                 })
         })
+}
+
+/// Whether the filter may take a message from this offset on. Only memory is read, so the answer is
+/// yes if the messages are many or old.
+fn may_match(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    queue: &ConsumeQueue,
+    offset: i64,
+) -> bool {
+    if matches!(job.filter, SubscriptionFilter::All) {
+        return true;
+    }
+    let request = GetMessageRequest {
+        topic: queue.topic(),
+        queue_id: queue.queue_id(),
+        offset,
+        max_count: 1,
+        max_bytes: usize::MAX,
+        filter: job.filter.as_filter(),
+    };
+    !matches!(
+        broker.store.get_message(&request, &mut BytesMut::new()),
+        GetMessageOutcome::Done(read) if read.status == GetMessageStatus::NoMatchedMessage
+            && read.next_begin_offset >= read.max_offset
+    )
 }
 
 /// Waits until the group would find a message. Returns whether it would, and whether too many

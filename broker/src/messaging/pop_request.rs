@@ -75,11 +75,7 @@ pub(crate) fn validate(
     options: PopOptions<'_>,
 ) -> Result<ValidatedPopRequest, RequestError> {
     let mut job = job(broker, config, request, options.queue_id, options.attempt)?;
-    let (kind, expression) = options.filter;
-    if !expression.is_empty() {
-        job.filter =
-            subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
-    }
+    job.filter = filter(broker, config, options.filter)?;
     job.quotas().admit_connection(options.quota_slots)?;
     let asked = usize::try_from(options.max_count).unwrap_or(0);
     job.max_count = asked.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
@@ -87,6 +83,18 @@ pub(crate) fn validate(
     job.from_last = options.from_last;
     job.connection = options.connection;
     Ok(job)
+}
+
+/// See [`PopOptions::filter`].
+pub(crate) fn filter(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    (kind, expression): (&str, &str),
+) -> Result<SubscriptionFilter, RequestError> {
+    if expression.is_empty() {
+        return Ok(SubscriptionFilter::All);
+    }
+    Ok(subscription::of_request(broker, config, kind, Some(expression))?.exact(expression))
 }
 
 /// A pop of this group, after the checks that all requests of this kind have in common.

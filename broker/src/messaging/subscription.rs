@@ -11,10 +11,12 @@ use broker_core::metadata::topic::perm;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use protocol::pull::PullHeader;
+use protocol::static_topic::LOGICAL_FIELD;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
+use super::static_topics::physical_queue;
 use crate::authorization::{AccessControlled, AclResources, Principal, consumed};
 use crate::request_error::{RequestError, forbidden};
 
@@ -135,7 +137,14 @@ pub(crate) fn check(
             format!("the topic[{}] pulling message is forbidden", header.topic),
         ));
     }
-    if !(0..topic.config.read_queue_nums).contains(&header.queue_id) {
+    let queue_id = match &topic.config.mapping_detail {
+        Some(mapping) => {
+            let field = request.header.ext_get(LOGICAL_FIELD);
+            physical_queue(mapping, header.queue_id, field.as_deref())?
+        }
+        None => header.queue_id,
+    };
+    if !(0..topic.config.read_queue_nums).contains(&queue_id) {
         return Err(RequestError::new(
             response_code::SYSTEM_ERROR,
             format!(
@@ -148,7 +157,7 @@ pub(crate) fn check(
         ));
     }
     let filter = subscription(broker, connection, header, config)?;
-    let queue = match topic.queue(&broker.store, header.queue_id) {
+    let queue = match topic.queue(&broker.store, queue_id) {
         Some(Ok(queue)) => Arc::clone(queue),
         Some(Err(error)) => {
             return Err(RequestError::new(
@@ -169,7 +178,7 @@ pub(crate) fn check(
         broker
             .metadata
             .offsets
-            .commit(group, &header.topic, header.queue_id, header.commit_offset);
+            .commit(group, &header.topic, queue_id, header.commit_offset);
     }
     let suspend = (header.sys_flag & flag::SUSPEND != 0).then(|| {
         let asked = if config.long_polling_enable {

@@ -8,6 +8,7 @@
 //! which ask from there.
 
 mod escape;
+mod rocksdb;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -169,7 +170,7 @@ impl TransactionCheckService {
             // queues.
             let (store, acks) = (&self.state.store, &self.state.acks);
             let is_complete = self.state.wait_written(store.appended(), acks.epoch());
-            if !is_complete || !self.read_queues() {
+            if !is_complete || !self.take_over_from_rocksdb() || !self.read_queues() {
                 return None;
             }
         }

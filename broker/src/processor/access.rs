@@ -6,8 +6,9 @@
 
 use broker_core::access::{AclActionSet, AclCheckRequest, AclResource, AclResourceType, quoted};
 use protocol::body::{
-    CreateTopicListRequestBody, LockBatchRequestBody, QueryAssignmentRequestBody,
-    SubscriptionGroupConfig, SubscriptionGroupList,
+    CreateTopicListRequestBody, DeleteSubscriptionGroupListRequestBody, DeleteTopicListRequestBody,
+    LockBatchRequestBody, QueryAssignmentRequestBody, SubscriptionGroupConfig,
+    SubscriptionGroupList,
 };
 use protocol::{RemotingCommand, json, request_code as code};
 use remoting::Connection;
@@ -309,6 +310,24 @@ pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyA
     Ok(configs
         .map(|config| group(needs, config.group_name))
         .collect())
+}
+
+pub(super) fn of_deleted_topics(
+    needs: &RequiredPermission,
+    body: &[u8],
+) -> RequestBodyAclResources {
+    let list: DeleteTopicListRequestBody = json::from_slice(body)?;
+    let names = list.topic_list.into_iter();
+    Ok(names.map(|name| topic(needs, name)).collect())
+}
+
+pub(super) fn of_deleted_groups(
+    needs: &RequiredPermission,
+    body: &[u8],
+) -> RequestBodyAclResources {
+    let list: DeleteSubscriptionGroupListRequestBody = json::from_slice(body)?;
+    let names = list.group_name_list.into_iter();
+    Ok(names.map(|name| group(needs, name)).collect())
 }
 
 /// Finds out who has sent a request. `previous` is the principal of the connection's last request.

@@ -24,6 +24,13 @@ pub(super) async fn query_assignment(
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let asked: QueryAssignmentRequestBody = body(&request)?;
+    let topic = broker.metadata.topics.get(&asked.topic);
+    if topic.is_some_and(|topic| topic.config.mapping_detail.is_some()) {
+        return Err(RequestError::system_error(format!(
+            "the broker does not assign the queues of the static topic {}: let the consumers rebalance themselves",
+            asked.topic
+        )));
+    }
     let config = broker.node.config();
     let mode = mode(&broker, &asked.topic, &asked.consumer_group);
     let Some(queues) = queues(&broker, &asked.topic).await else {

@@ -12,11 +12,13 @@ use broker_core::state::DurabilityError;
 use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
 };
+use protocol::static_topic::LOGICAL_FIELD;
 use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::ha::metadata_sync;
+use crate::messaging::static_topics::physical_queue;
 use crate::messaging::worker::run_blocking;
 use crate::messaging::{leases, pop_request};
 
@@ -82,7 +84,7 @@ pub(crate) fn query_consumer_offset(
     let (group, topic, queue_id) = (
         request.text("consumerGroup")?,
         request.text("topic")?,
-        request.number::<i32>("queueId")?,
+        queue_of(broker, request)?,
     );
     if broker.metadata.offsets.is_unchecked(topic, queue_id) {
         // Opening the queue checks whether the stored offset is beyond the queue's end, and
@@ -109,6 +111,17 @@ pub(crate) fn query_consumer_offset(
     ))
 }
 
+/// The physical queue that a request names.
+fn queue_of(broker: &BrokerState, request: &RemotingCommand) -> Result<i32, RequestError> {
+    let queue_id = request.number("queueId")?;
+    let table = broker.metadata.topics.table();
+    let topic = table.get(request.text("topic")?);
+    match topic.and_then(|topic| topic.config.mapping_detail.as_ref()) {
+        Some(mapping) => physical_queue(mapping, queue_id, request.ext(LOGICAL_FIELD)),
+        None => Ok(queue_id),
+    }
+}
+
 fn not_found(remark: &str) -> RequestError {
     RequestError::new(response_code::QUERY_NOT_FOUND, remark)
 }
@@ -133,7 +146,7 @@ pub(crate) fn update_consumer_offset(
     let (group, topic, queue_id) = (
         request.text("consumerGroup")?,
         request.text("topic")?,
-        request.number::<i32>("queueId")?,
+        queue_of(broker, request)?,
     );
     let offset = request.number::<i64>("commitOffset")?;
     let proposed_at = request.number(metadata_sync::STATE_LOG_POSITION).ok();
@@ -206,7 +219,7 @@ pub(crate) fn search_offset_by_timestamp(
     };
     let (topic, queue_id, timestamp) = (
         request.text("topic")?,
-        request.number("queueId")?,
+        queue_of(broker, request)?,
         request.number("timestamp")?,
     );
     offset_answer(
@@ -224,7 +237,7 @@ pub(crate) fn get_max_offset(
     offset_answer(
         broker
             .store
-            .max_offset(request.text("topic")?, request.number("queueId")?),
+            .max_offset(request.text("topic")?, queue_of(broker, request)?),
     )
 }
 
@@ -236,7 +249,7 @@ pub(crate) fn get_min_offset(
     offset_answer(
         broker
             .store
-            .min_offset(request.text("topic")?, request.number("queueId")?),
+            .min_offset(request.text("topic")?, queue_of(broker, request)?),
     )
 }
 
@@ -247,7 +260,7 @@ pub(crate) fn get_earliest_msg_storetime(
 ) -> RequestHandlerResult {
     let timestamp = broker
         .store
-        .earliest_store_time(request.text("topic")?, request.number("queueId")?);
+        .earliest_store_time(request.text("topic")?, queue_of(broker, request)?);
     Ok(RemotingCommand::response(response_code::SUCCESS)
         .with_ext("timestamp", timestamp.to_string()))
 }

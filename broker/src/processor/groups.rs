@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::subscription::validate_group;
-use protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupList};
+use protocol::body::{
+    DeleteSubscriptionGroupListRequestBody, GroupForbidden, SubscriptionGroupConfig,
+    SubscriptionGroupList,
+};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
@@ -146,6 +149,23 @@ pub(crate) fn delete_subscription_group(
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     leases::wait_loaded(broker)?;
     broker.change_state(|| delete_group(broker, name, offsets))?;
+    ok()
+}
+
+/// DELETE_SUBSCRIPTION_GROUP_LIST (5003) of 5.5.1: the same for several groups.
+pub(crate) fn delete_subscription_group_list(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let list: DeleteSubscriptionGroupListRequestBody = body(request)?;
+    let names = &list.group_name_list;
+    if names.is_empty() || names.iter().any(|name| name.trim().is_empty()) {
+        return Err(invalid("the list names no group, or has a blank name"));
+    }
+    leases::wait_loaded(broker)?;
+    for name in names {
+        broker.change_state(|| delete_group(broker, name, list.clean_offset))?;
+    }
     ok()
 }
 

@@ -650,7 +650,10 @@ pub(super) async fn notification(
     let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
     let config = broker.node.config();
     let request = principal.authorize(ConsumeRequest::new(request.code, group, topic))?;
-    let job = job(&broker, &config, &request, header.queue_id, attempt)?;
+    let mut job = job(&broker, &config, &request, header.queue_id, attempt)?;
+    if let (Some(kind), Some(expression)) = (&header.exp_type, &header.exp) {
+        job.filter = pop_request::filter(&broker, &config, (kind, expression))?;
+    }
     let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
     let (has_msg, polling_full) = pop::wait_for_message(&broker, &job, poll.min(MAX_POLL)).await;
     let header = NotificationResponseHeader {

@@ -1,21 +1,24 @@
-//! QUERY_MESSAGE (12) by key or unique key, and VIEW_MESSAGE_BY_ID (33). Both may read from disk.
+//! QUERY_MESSAGE (12) by key, unique key or tag, and VIEW_MESSAGE_BY_ID (33). Both may read from
+//! disk.
 
 use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
 use bytes::{Bytes, BytesMut};
-use protocol::message::MessageRecordView;
+use protocol::message::{MessageRecordView, property};
 use protocol::{RemotingCommand, response_code};
+use store::QueryMessageResult;
 
-use super::handler::{RequestError, RequestHandlerResult};
+use super::handler::{RequestError, RequestHandlerResult, invalid};
 use crate::authorization::Principal;
+use crate::messaging::tag_search::{MAX_UNITS, TagSearch};
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// Finds the messages of a topic that have a key, newest first. The index stores only hashes, which
-/// may collide, so the client compares the real keys.
+/// Finds the messages of a topic that have a key or a tag, newest first. The index stores only
+/// hashes, which may collide, so the client compares the real keys.
 pub(crate) fn query_message(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -35,20 +38,40 @@ pub(crate) fn query_message(
         number("maxNum", limit)
     };
     let max = usize::try_from(asked.clamp(1, limit)).unwrap_or(1);
-    let mut found = broker.store.query(
-        text("topic"),
-        text("key"),
-        max,
+    let (topic, key) = (text("topic"), text("key"));
+    let (begin, end) = (
         number("beginTimestamp", 0),
         number("endTimestamp", i64::MAX),
     );
+    let below = page_end(broker, text("lastKey"))?;
+    let is_tag = text("indexType") == "T" && request.ext_bool(UNIQUE_KEY_QUERY) != Some(true);
+    let mut found = if is_tag {
+        let search = TagSearch {
+            topic,
+            tag: key,
+            max,
+            stored: begin..=end,
+            below,
+        };
+        let records = search.run(&broker.store).ok_or_else(|| {
+            RequestError::system_error(format!(
+                "none of the newest {MAX_UNITS} messages has this tag: give an earlier end time"
+            ))
+        })?;
+        QueryMessageResult {
+            records,
+            index_last_update_timestamp: broker.node.clock.now_ms(),
+            index_last_update_phy_offset: broker.store.confirm_offset().cast_signed(),
+        }
+    } else {
+        broker
+            .store
+            .query_below(topic, key, max, (begin, end), below)
+    };
     // The index still has the messages of a deleted topic.
     found.records.retain(|record| {
-        MessageRecordView::parse(record).is_ok_and(|record| {
-            !broker
-                .state_log
-                .is_deleted(text("topic"), record.physical_offset)
-        })
+        MessageRecordView::parse(record)
+            .is_ok_and(|record| !broker.state_log.is_deleted(topic, record.physical_offset))
     });
     let response = if found.records.is_empty() {
         RemotingCommand::error(
@@ -72,6 +95,29 @@ pub(crate) fn query_message(
             found.index_last_update_phy_offset.to_string(),
         );
     Ok(response)
+}
+
+/// The position before which the next page lies. `last_key` ends with the unique key and the
+/// position of the last message that the client has. Tools send it to all brokers, but a position
+/// means something only in one log, so the others have no next page.
+fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
+    if last_key.is_empty() {
+        return Ok(u64::MAX);
+    }
+    let mut parts = last_key.rsplit('@');
+    let position = parts.next().and_then(|position| position.parse().ok());
+    let (Some(position), Some(unique_key)) = (position, parts.next()) else {
+        return Err(invalid(
+            "lastKey must be an index key as queryMsgByKey prints it",
+        ));
+    };
+    let is_here = broker.store.record_at(position).is_some_and(|bytes| {
+        MessageRecordView::parse(&bytes).is_ok_and(|record| {
+            let own = record.property(property::UNIQ_KEY);
+            own.is_none_or(|own| own == unique_key.as_bytes())
+        })
+    });
+    Ok(if is_here { position } else { 0 })
 }
 
 /// Returns the record at the offset in the message id. The host in the id is ignored.

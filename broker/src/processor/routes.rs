@@ -282,6 +282,19 @@ const ROUTES: &[RequestDispatchEntry] = &[
     ),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
         .needs(RequiredPermission::topic(A::DELETE).admin_only()),
+    RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER_LIST, topics::delete_topic_list)
+        .needs(
+            RequiredPermission::topic(A::DELETE)
+                .in_body(access::of_deleted_topics)
+                .admin_only(),
+        ),
+    RequestDispatchEntry::inline(
+        code::UPDATE_AND_CREATE_STATIC_TOPIC,
+        topics::update_and_create_static_topic,
+    )
+    .on_master()
+    .wait_for_metadata()
+    .needs(RequiredPermission::topic(A::CREATE).admin_only()),
     RequestDispatchEntry::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
         .needs(RequiredPermission::topic(A::LIST).on_all()),
     RequestDispatchEntry::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config)
@@ -333,6 +346,17 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::group(A::DELETE).admin_only()),
+    RequestDispatchEntry::blocking(
+        code::DELETE_SUBSCRIPTION_GROUP_LIST,
+        groups::delete_subscription_group_list,
+    )
+    .on_master()
+    .wait_for_metadata()
+    .needs(
+        RequiredPermission::group(A::DELETE)
+            .in_body(access::of_deleted_groups)
+            .admin_only(),
+    ),
     RequestDispatchEntry::inline(
         code::GET_CONSUMER_CONNECTION_LIST,
         connections::get_consumer_connection_list,
@@ -615,7 +639,7 @@ pub const NOT_SERVED: &[(i32, &str)] = &[
     (200_056, "POP_ROLLBACK"),
     (354, "CHECK_ROCKSDB_CQ_WRITE_PROGRESS"),
     (355, "EXPORT_ROCKSDB_CONFIG_TO_JSON"),
-    (513, "UPDATE_AND_CREATE_STATIC_TOPIC: static topics"),
+    (5001, "SWITCH_TIMER_ENGINE"),
     (902, "ADD_BROKER: broker containers"),
     (903, "REMOVE_BROKER: broker containers"),
     (908, "RESET_MASTER_FLUSH_OFFSET: replication"),

@@ -25,6 +25,7 @@ use crate::messaging::put::{
     TransactionOrRecallHandle, wait_for_new_topic,
 };
 use crate::messaging::quotas::{SendPacing, SendRejection};
+use crate::messaging::static_topics::translate_send;
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
@@ -51,9 +52,13 @@ pub(super) fn send(
         config: &config,
         table: &table,
     };
+    let mut logical_queue = None;
     let stored = SendHeader::parse(&request.header)
         .map_err(|error| SendRejection::Refused(RequestError::from(error)))
-        .and_then(|header| {
+        .and_then(|mut header| {
+            if table.has_static_topics() {
+                logical_queue = translate_send(&table, request, &mut header)?;
+            }
             let sent = principal.authorize(ProducerSendRequest {
                 code: request.header.code,
                 header: &header,
@@ -74,7 +79,8 @@ pub(super) fn send(
         });
     let mut created = false;
     match stored {
-        Ok(stored) => {
+        Ok(mut stored) => {
+            stored.queue_id = logical_queue.unwrap_or(stored.queue_id);
             created = matches!(stored.topic, ResolvedTopic::Made(_));
             local.driven = true;
             if !request.header.is_oneway() {

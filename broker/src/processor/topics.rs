@@ -6,10 +6,11 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::{STATE_TOPIC, validate_config, validate_name};
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{
-    CreateTopicListRequestBody, MessageQueue, TopicConfig, TopicFilterType, TopicList, TopicOffset,
-    TopicStatsTable,
+    CreateTopicListRequestBody, DeleteTopicListRequestBody, MessageQueue, TopicConfig,
+    TopicFilterType, TopicList, TopicOffset, TopicStatsTable,
 };
 use protocol::quota::Quota;
+use protocol::static_topic::TopicQueueMappingDetail;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{
@@ -23,6 +24,50 @@ use crate::messaging::retries::pop_retry_topics;
 pub(crate) fn update_and_create_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
+) -> RequestHandlerResult {
+    create_or_change(broker, request, None)
+}
+
+/// UPDATE_AND_CREATE_STATIC_TOPIC (513): the same, with this broker's logical queues in the body.
+pub(crate) fn update_and_create_static_topic(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let mapping: TopicQueueMappingDetail = body(request)?;
+    let name = request.text_or_blank("topic");
+    if (&*mapping.topic, &*mapping.bname) != (name, broker.node.name()) {
+        return Err(invalid(format!(
+            "the mapping must be that of the topic {name} on {}",
+            broker.node.name()
+        )));
+    }
+    if let Some(before) = mapping_of(broker, name) {
+        if mapping.epoch < before.epoch && !request.flag("force") {
+            return Err(RequestError::system_error(format!(
+                "the static topic {name} has a mapping of the later epoch {}",
+                before.epoch
+            )));
+        }
+        let is_kept = |(logical, physical)| mapping.physical_id(logical) == Some(physical);
+        if mapping.scope != before.scope || !before.queues().all(is_kept) {
+            return Err(invalid(format!(
+                "the static topic {name} can get more queues, but this broker does not remap those that it has"
+            )));
+        }
+    }
+    create_or_change(broker, request, Some(Box::new(mapping)))
+}
+
+fn mapping_of(broker: &BrokerState, name: &str) -> Option<Box<TopicQueueMappingDetail>> {
+    let topic = broker.metadata.topics.get(name)?;
+    topic.config.mapping_detail.clone()
+}
+
+/// Without a new mapping, a static topic keeps its own.
+fn create_or_change(
+    broker: &BrokerState,
+    request: &RemotingCommand,
+    mapping: Option<Box<TopicQueueMappingDetail>>,
 ) -> RequestHandlerResult {
     let name = request.text_or_blank("topic");
     check_topic_name(broker, name)?;
@@ -40,6 +85,7 @@ pub(crate) fn update_and_create_topic(
         },
         topic_sys_flag: request.number_or("topicSysFlag", 0),
         order: request.flag("order"),
+        mapping_detail: mapping.or_else(|| mapping_of(broker, name)),
         attributes: attributes::alter(known, request.text_or_blank("attributes"))
             .map_err(RequestError::system_error)?,
     };
@@ -65,6 +111,7 @@ pub(crate) fn update_and_create_topic_list(
             .map(|topic| topic.config.attributes.clone());
         config.attributes = attributes::alter(known, &attributes::changes(&config.attributes))
             .map_err(RequestError::system_error)?;
+        config.mapping_detail = mapping_of(broker, &config.topic_name);
         validate_config(config).map_err(invalid)?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
     }
@@ -106,6 +153,31 @@ pub(crate) fn delete_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
+    delete_named_topics(
+        broker,
+        request,
+        &[request.text_or_blank("topic").to_owned()],
+    )
+}
+
+/// DELETE_TOPIC_IN_BROKER_LIST (5002) of 5.5.1: the same for several topics. If one of them may not
+/// be deleted, none is.
+pub(crate) fn delete_topic_list(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let list: DeleteTopicListRequestBody = body(request)?;
+    if list.topic_list.is_empty() {
+        return Err(invalid("the list names no topic"));
+    }
+    delete_named_topics(broker, request, &list.topic_list)
+}
+
+fn delete_named_topics(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+    names: &[String],
+) -> RequestHandlerResult {
     match broker.node.role.current().role {
         ReplicaRole::Master => {}
         ReplicaRole::Slave => return ok(),
@@ -114,20 +186,20 @@ pub(crate) fn delete_topic(
             return Err(RequestError::new(code, remark));
         }
     }
-    let name = request.text_or_blank("topic");
-    if name.trim().is_empty() {
-        return Err(invalid("The specified topic is blank."));
+    for name in names {
+        check_topic_name(broker, name)?;
+        check_quota(broker, request, name, None)?;
     }
-    check_topic_name(broker, name)?;
-    check_quota(broker, request, name, None)?;
     leases::wait_loaded(broker)?;
-    let groups = broker.metadata.offsets.groups_of_topic(name);
-    let retry_topics = groups
-        .iter()
-        .flat_map(|group| pop_retry_topics(broker, group, name));
-    // The topic comes last, so that a repeated request finds what is left of its retry topics.
-    broker.change_state(|| delete_topics(broker, retry_topics.chain([name.to_owned()])))?;
-    tracing::info!(topic = name, "deleted the topic");
+    for name in names {
+        let groups = broker.metadata.offsets.groups_of_topic(name);
+        let retry_topics = groups
+            .iter()
+            .flat_map(|group| pop_retry_topics(broker, group, name));
+        // The topic comes last, so that a repeated request finds what is left of its retry topics.
+        broker.change_state(|| delete_topics(broker, retry_topics.chain([name.clone()])))?;
+        tracing::info!(topic = name, "deleted the topic");
+    }
     ok()
 }
 

@@ -182,7 +182,7 @@ pub fn index(bytes: &[u8]) {
     let Ok(service) = open(stop) else { return };
     for hash in 0..10 {
         let found = service
-            .query(hash, 64, i64::MIN, i64::MAX)
+            .query(hash, 64, i64::MIN, i64::MAX, u64::MAX)
             .unwrap_or_default();
         assert!(found.len() <= 64);
     }
@@ -194,12 +194,16 @@ pub fn index(bytes: &[u8]) {
     });
     service.submit(requests);
     let newest = last.saturating_add(49);
-    let found = service.query(3, 64, 5_000, 5_999).unwrap_or_default();
+    let found = service
+        .query(3, 64, 5_000, 5_999, u64::MAX)
+        .unwrap_or_default();
     assert_eq!(found.first(), Some(&newest), "a new entry is found");
     let _ = (service.write(), service.sync());
     drop(service);
     if let Ok(again) = open(IndexShutdownKind::Clean) {
-        let found = again.query(3, 64, 5_000, 5_999).unwrap_or_default();
+        let found = again
+            .query(3, 64, 5_000, 5_999, u64::MAX)
+            .unwrap_or_default();
         assert_eq!(
             found.first(),
             Some(&newest),

@@ -383,6 +383,7 @@ impl IndexFile {
         max: usize,
         begin: i64,
         end: i64,
+        below: u64,
         out: &mut Vec<u64>,
     ) -> io::Result<()> {
         let mut number = self.peek_slot(hash as u32 % self.shape.slots)?;
@@ -402,7 +403,7 @@ impl IndexFile {
                 && *second.start() <= end
             {
                 let phy_offset = entry.phy_offset as u64;
-                if !out.contains(&phy_offset) {
+                if phy_offset < below && !out.contains(&phy_offset) {
                     out.push(phy_offset);
                 }
             }
@@ -762,11 +763,12 @@ impl IndexService {
         max: usize,
         begin: i64,
         end: i64,
+        below: u64,
     ) -> Result<Vec<u64>, StoreError> {
         let wanted = |f: &IndexFile| f.header.index_count > 1 && f.header.overlaps(begin, end);
         let mut found = Vec::new();
         let mut read = |file: &IndexFile| {
-            file.query(hash, max, begin, end, &mut found)
+            file.query(hash, max, begin, end, below, &mut found)
                 .map_err(|e| StoreError::io("read", &file.path, e))?;
             Ok::<bool, StoreError>(found.len() < max)
         };
@@ -938,7 +940,13 @@ mod tests {
 
     fn find(index: &IndexService, key: &str, begin: i64, end: i64) -> Vec<u64> {
         index
-            .query(index_hash(java_hash(0, "t#"), key), 64, begin, end)
+            .query(
+                index_hash(java_hash(0, "t#"), key),
+                64,
+                begin,
+                end,
+                u64::MAX,
+            )
             .unwrap()
     }
 

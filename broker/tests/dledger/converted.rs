@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use admin::{MessageKeyKind, MessageQuery};
 use harness::eventually;
 use protocol::message::MessageId;
 use store::{JavaDLedgerPaths, JavaDLedgerStore, RealDisk};
@@ -133,7 +134,8 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
                 }
             }
             if let Some(key) = last {
-                let by_key = admin.query_message(address, topic, key, 8, (0, i64::MAX), false);
+                let query = MessageQuery::new(topic, MessageKeyKind::Key, key, 8);
+                let by_key = admin.query_message(address, &query);
                 if by_key.await.unwrap().len() != 1 {
                     return Err(format!("the index lacks {key}"));
                 }

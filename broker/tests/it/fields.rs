@@ -87,6 +87,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("beginTimestamp", "0"),
             ("endTimestamp", "9999999999999"),
             ("_UNIQUE_KEY_QUERY", "false"),
+            ("indexType", "T"),
+            ("lastKey", ""),
         ],
         code::VIEW_MESSAGE_BY_ID => &[("offset", "0")],
         code::CONSUMER_SEND_MSG_BACK => &[
@@ -126,7 +128,7 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("boundaryType", "LOWER"),
         ],
         code::GET_MAX_OFFSET | code::GET_MIN_OFFSET | code::GET_EARLIEST_MSG_STORETIME => QUEUE,
-        code::UPDATE_AND_CREATE_TOPIC => &[
+        code::UPDATE_AND_CREATE_TOPIC | code::UPDATE_AND_CREATE_STATIC_TOPIC => &[
             ("topic", "Made"),
             ("defaultTopic", "TBW102"),
             ("readQueueNums", "4"),
@@ -258,6 +260,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         | code::LOCK_BATCH_MQ
         | code::UNLOCK_BATCH_MQ
         | code::UPDATE_AND_CREATE_TOPIC_LIST
+        | code::DELETE_TOPIC_IN_BROKER_LIST
+        | code::DELETE_SUBSCRIPTION_GROUP_LIST
         | code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
         | code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
         | code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER
@@ -324,6 +328,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             r#"{"acks":[{"b":"AQ==","c":"G","it":60000,"pt":1,"q":0,"r":"0","rq":0,"so":0,"t":"T"}],"brokerName":"b"}"#
         }
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP => r#"{"groupName":"G","retryMaxTimes":3}"#,
+        code::DELETE_TOPIC_IN_BROKER_LIST => r#"{"topicList":["Made"]}"#,
+        code::DELETE_SUBSCRIPTION_GROUP_LIST => r#"{"groupNameList":["Gone"]}"#,
         code::UPDATE_BROKER_CONFIG => "defaultQueryMaxNum=16",
         code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG => "G=1000",
         _ => "body",

@@ -25,6 +25,7 @@ mod pops;
 mod quotas;
 mod replies;
 mod state_log;
+mod static_topics;
 mod support;
 mod taken_over;
 mod tenants;

@@ -665,7 +665,38 @@ async fn consumers_can_ask_before_they_pop() {
         rig.admin.send(peek).await.code,
         response_code::PULL_NOT_FOUND
     );
+    rig.admin.produce("T", 0, "y", "TAGS\u{1}A\u{2}").await;
+    for (tag, expected) in [("A", "true"), ("B", "false")] {
+        let more = [
+            ("pollTime", "1"),
+            ("bornTime", "0"),
+            ("expType", "TAG"),
+            ("exp", tag),
+        ];
+        let response = rig.admin.send(asked(code::NOTIFICATION, &more)).await;
+        assert_eq!(response.ext("hasMsg"), Some(expected), "{tag}");
+    }
     rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_says_which_end_of_the_priorities_is_the_highest() {
+    for (ascending, expected) in [(true, "2"), (false, "0")] {
+        let rig = TestBroker::start_with(|config| config.priority_order_asc = ascending).await;
+        let topic = [
+            ("topic", "T"),
+            ("readQueueNums", "3"),
+            ("writeQueueNums", "3"),
+            ("attributes", "+message.type=PRIORITY"),
+        ];
+        rig.admin.ok(code::UPDATE_AND_CREATE_TOPIC, &topic).await;
+        for priority in ["0", "1", "2"] {
+            let property = format!("_SYS_MSG_PRIORITY_\u{1}{priority}\u{2}");
+            rig.admin.produce("T", 0, priority, &property).await;
+        }
+        assert_eq!(pop(&rig.admin, "G", "1", LONG).await[0].body, expected);
+        rig.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

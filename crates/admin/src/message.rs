@@ -102,6 +102,48 @@ impl From<&MessageRecordView<'_>> for MessageExt {
     }
 }
 
+/// The property in which a [`MessageQuery`] looks for its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageKeyKind {
+    /// One of `KEYS`.
+    Key,
+    /// The id that the producer gave the message.
+    UniqueKey,
+    /// The tag. Apache's brokers search for it since 5.4.
+    Tag,
+}
+
+/// A search for the messages of a topic by key.
+#[derive(Clone, Copy, Debug)]
+pub struct MessageQuery<'a> {
+    /// Full topic name.
+    pub topic: &'a str,
+    /// What `key` is.
+    pub kind: MessageKeyKind,
+    /// The value to look for.
+    pub key: &'a str,
+    /// Most messages to return.
+    pub max: i32,
+    /// Earliest and latest store time, in milliseconds.
+    pub between_ms: (i64, i64),
+    /// The index key of the oldest message of the previous page.
+    pub last_key: Option<&'a str>,
+}
+
+impl<'a> MessageQuery<'a> {
+    /// The first page, of any time.
+    pub fn new(topic: &'a str, kind: MessageKeyKind, key: &'a str, max: i32) -> Self {
+        Self {
+            topic,
+            kind,
+            key,
+            max,
+            between_ms: (0, i64::MAX),
+            last_key: None,
+        }
+    }
+}
+
 fn messages(address: &str, response: &RemotingCommand) -> Result<Vec<MessageExt>> {
     records(&response.body)
         .map(|record| {
@@ -195,24 +237,25 @@ impl AdminClient {
         Ok(messages(broker, &response)?.into_iter().next())
     }
 
-    /// Messages with this key or unique key. The broker compares only hashes, so other keys are
+    /// The newest messages that the query asks for. The broker compares only hashes, so others are
     /// removed here.
     pub async fn query_message(
         &self,
         broker: &str,
-        topic: &str,
-        key: &str,
-        max: i32,
-        between_ms: (i64, i64),
-        unique: bool,
+        query: &MessageQuery<'_>,
     ) -> Result<Vec<MessageExt>> {
+        let MessageQuery {
+            topic, key, kind, ..
+        } = *query;
         let header = QueryMessageRequestHeader {
             topic: topic.to_owned(),
             key: key.to_owned(),
-            max_num: max,
-            begin_timestamp: between_ms.0,
-            end_timestamp: between_ms.1,
-            unique_key_query: Some(unique),
+            max_num: query.max,
+            begin_timestamp: query.between_ms.0,
+            end_timestamp: query.between_ms.1,
+            unique_key_query: Some(kind == MessageKeyKind::UniqueKey),
+            index_type: (kind == MessageKeyKind::Tag).then(|| "T".to_owned()),
+            last_key: query.last_key.map(str::to_owned),
         };
         let response = self
             .invoke(broker, request(request_code::QUERY_MESSAGE, &header))
@@ -237,10 +280,10 @@ impl AdminClient {
                     .unwrap_or_default()
             };
             message.topic == topic
-                && if unique {
-                    value("UNIQ_KEY") == key
-                } else {
-                    value("KEYS").split_whitespace().any(|word| word == key)
+                && match kind {
+                    MessageKeyKind::Key => value("KEYS").split_whitespace().any(|word| word == key),
+                    MessageKeyKind::UniqueKey => value("UNIQ_KEY") == key,
+                    MessageKeyKind::Tag => value("TAGS") == key,
                 }
         });
         Ok(found)
@@ -289,7 +332,10 @@ impl AdminClient {
             ..PullMessageRequestHeader::default()
         };
         let response = self
-            .invoke(broker, request(request_code::PULL_MESSAGE, &request_header))
+            .invoke(
+                broker,
+                request(request_code::PULL_MESSAGE, &request_header).for_physical_queue(),
+            )
             .await?;
         match response.code {
             response_code::SUCCESS

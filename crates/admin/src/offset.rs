@@ -185,7 +185,7 @@ impl AdminClient {
             queue_id,
             committed: None,
         };
-        let request = request(request_code::GET_MAX_OFFSET, &header);
+        let request = request(request_code::GET_MAX_OFFSET, &header).for_physical_queue();
         let response: GetMaxOffsetResponseHeader = self.header(broker, request).await?;
         Ok(response.offset)
     }
@@ -196,7 +196,7 @@ impl AdminClient {
             topic: topic.to_owned(),
             queue_id,
         };
-        let request = request(request_code::GET_MIN_OFFSET, &header);
+        let request = request(request_code::GET_MIN_OFFSET, &header).for_physical_queue();
         let response: GetMinOffsetResponseHeader = self.header(broker, request).await?;
         Ok(response.offset)
     }
@@ -215,7 +215,8 @@ impl AdminClient {
             timestamp: timestamp_ms,
             boundary_type: None,
         };
-        let request = request(request_code::SEARCH_OFFSET_BY_TIMESTAMP, &header);
+        let request =
+            request(request_code::SEARCH_OFFSET_BY_TIMESTAMP, &header).for_physical_queue();
         let response: SearchOffsetResponseHeader = self.header(broker, request).await?;
         Ok(response.offset)
     }
@@ -234,7 +235,7 @@ impl AdminClient {
             queue_id,
             set_zero_if_not_found: Some(false),
         };
-        let request = request(request_code::QUERY_CONSUMER_OFFSET, &header);
+        let request = request(request_code::QUERY_CONSUMER_OFFSET, &header).for_physical_queue();
         match self
             .header::<QueryConsumerOffsetResponseHeader>(broker, request)
             .await
@@ -262,7 +263,7 @@ impl AdminClient {
         };
         self.call_unit(
             broker,
-            request(request_code::UPDATE_CONSUMER_OFFSET, &header),
+            request(request_code::UPDATE_CONSUMER_OFFSET, &header).for_physical_queue(),
         )
         .await
     }

@@ -51,6 +51,7 @@ pub async fn send_to(
         ..SendMessageRequestHeader::default()
     };
     let request = RemotingCommand::request(request_code::SEND_MESSAGE)
+        .for_physical_queue()
         .with_header(&request_header)
         .with_body(body.to_vec());
     let response = admin

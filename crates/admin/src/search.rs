@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::client::AdminClient;
 use crate::error::{AdminError, Result, UnresponsiveBrokers};
-use crate::message::{MAX_CONTENT, MessageExt};
+use crate::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageQuery};
 use crate::names::{route_brokers, route_queues, select_broker_addr};
 
 /// Time between two reports of how far a search is.
@@ -306,24 +306,18 @@ impl<T: Default> MessageSearch<T> {
 }
 
 impl AdminClient {
-    /// The messages with a key or a unique id, the oldest first.
+    /// The messages that the brokers of a route find, the oldest first.
     pub async fn query_topic(
         &self,
         route: &TopicRouteData,
-        topic: &str,
-        key: &str,
-        max: i32,
-        unique: bool,
+        query: &MessageQuery<'_>,
     ) -> Result<Vec<MessageExt>> {
         let mut found = Vec::new();
         for address in route_brokers(route).values() {
-            found.extend(
-                self.query_message(address, topic, key, max, (0, i64::MAX), unique)
-                    .await?,
-            );
+            found.extend(self.query_message(address, query).await?);
         }
         found.sort_by_key(|message| message.store_timestamp);
-        found.truncate(usize::try_from(max).unwrap_or(0));
+        found.truncate(usize::try_from(query.max).unwrap_or(0));
         Ok(found)
     }
 
@@ -334,7 +328,14 @@ impl AdminClient {
         topic: &str,
         id: &str,
     ) -> Result<Option<MessageExt>> {
-        match self.query_topic(route, topic, id, 1, true).await?.pop() {
+        match self
+            .query_topic(
+                route,
+                &MessageQuery::new(topic, MessageKeyKind::UniqueKey, id, 1),
+            )
+            .await?
+            .pop()
+        {
             None => self.by_offset_id(route, topic, id).await,
             found => Ok(found),
         }
@@ -375,8 +376,19 @@ impl AdminClient {
                 broker_datas: vec![broker.clone()],
                 ..TopicRouteData::default()
             };
-            let mut found = self.query_topic(&only, topic, id, max, true).await?;
-            found.extend(self.query_topic(&only, topic, id, max, false).await?);
+            let mut found = self
+                .query_topic(
+                    &only,
+                    &MessageQuery::new(topic, MessageKeyKind::UniqueKey, id, max),
+                )
+                .await?;
+            found.extend(
+                self.query_topic(
+                    &only,
+                    &MessageQuery::new(topic, MessageKeyKind::Key, id, max),
+                )
+                .await?,
+            );
             found.extend(self.by_offset_id(&only, topic, id).await.ok().flatten());
             Ok::<_, AdminError>(found)
         }))

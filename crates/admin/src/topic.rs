@@ -193,7 +193,15 @@ impl AdminClient {
         broker: &str,
         known: Option<DataVersion>,
     ) -> Result<Option<TopicConfigSerializeWrapper>> {
-        let rows = |page: TopicConfigSerializeWrapper| (page.data_version, page.topic_config_table);
+        let rows = |mut page: TopicConfigSerializeWrapper| {
+            // Apache's brokers have the mappings of static topics in a table of their own.
+            for (name, mapping) in page.topic_queue_mapping_detail_map.unwrap_or_default() {
+                if let Some(topic) = page.topic_config_table.get_mut(&name) {
+                    topic.mapping_detail = Some(Box::new(mapping));
+                }
+            }
+            (page.data_version, page.topic_config_table)
+        };
         let table = self.fetch_paged_table(broker, &TOPICS, known, rows).await?;
         Ok(table.map(
             |(data_version, topic_config_table)| TopicConfigSerializeWrapper {

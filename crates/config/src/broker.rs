@@ -153,6 +153,7 @@ keys! {
     AtStart "messageDelayLevel" message_delay_level: String = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h".to_owned(), "delays of the levels, beginning with level 1; units s, m, h, d";
     AtStart "timerWheelEnable" timer_wheel_enable: bool = true, "deliver messages at any time that a 5.x client asks for; if false, such messages are refused, and those that already wait are kept";
     AtStart "timerPrecisionMs" timer_precision_ms: i32 = 1_000 => 100..=1_000, "these messages are delivered at the next full 100, 200, 500 or 1000 ms; other values are rounded down";
+    AtStart "timerRocksDBEnable" timer_rocksdb_enable: bool = false, "Apache's broker has kept these messages in RocksDB, which is not read: the log and the key index then say which ones are delivered; see docs/migration.md";
     Dynamic "timerMaxDelaySec" timer_max_delay_sec: i32 = 259_200 => 0..=MAX_I32, "longest delay of these messages in seconds";
     Dynamic "recallMessageEnable" recall_message_enable: bool = false, "producers may recall these messages until they are due";
     AtStart "timerRollWindowSlot" timer_roll_window_slot: i32 = 172_800 => 2..=604_740, "used only in the files for Apache's broker: its timer wheel holds no message that is due later than this many slots";
@@ -192,6 +193,7 @@ keys! {
     Dynamic "defaultMessageRequestMode" default_message_request_mode: String = "PULL".to_owned(), "how a group consumes whose 5.x clients let the broker assign queues: PULL or POP; `mqadmin setConsumeMode` decides it for a single group and topic";
     Dynamic "defaultPopShareQueueNum" default_pop_share_queue_num: i32 = -1 => -1..=MAX_I32, "with POP: each consumer also gets the queues of this many others; -1 or 0: every consumer gets all queues";
     Dynamic "serverLoadBalancerEnable" server_load_balancer_enable: bool = true, "divide the queues among the consumers that ask the broker for them; false: each gets all queues";
+    Dynamic "priorityOrderAsc" priority_order_asc: bool = true, "in a topic of the type PRIORITY, a higher number is the higher priority; false: 0 is the highest";
     Dynamic "enableRetryTopicV2" enable_retry_topic_v2: bool = false, "name the retry topic of popped messages `%RETRY%<group>+<topic>` instead of `%RETRY%<group>_<topic>`; both are read";
     Dynamic "storeReplyMessageEnable" store_reply_message_enable: bool = true, "keep the replies to requests in the topic `<cluster>_REPLY_TOPIC`, too";
     Dynamic "rejectPullConsumerEnable" reject_pull_consumer_enable: bool = false, "refuse pulls on connections without a registered consumer";

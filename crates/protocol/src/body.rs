@@ -13,6 +13,7 @@ use serde::de::{DeserializeOwned, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::static_topic::{TopicQueueMappingDetail, TopicQueueMappingInfo};
 use super::{LanguageCode, json};
 
 macro_rules! bodies {
@@ -313,6 +314,9 @@ pub const PERM_READ: i32 = 4;
 pub struct TopicConfig {
     /// Attributes of 5.x, such as `message.type`; in updates, `+key` sets and `-key` removes.
     pub attributes: BTreeMap<String, String>,
+    /// The logical queues of a static topic, as in upstream's `TopicConfigAndQueueMapping`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mapping_detail: Option<Box<TopicQueueMappingDetail>>,
     /// Whether the topic is marked as ordered.
     pub order: bool,
     /// Bit set of [`PERM_READ`], [`PERM_WRITE`] and the other permission bits.
@@ -333,6 +337,7 @@ impl Default for TopicConfig {
     fn default() -> Self {
         Self {
             attributes: BTreeMap::new(),
+            mapping_detail: None,
             order: false,
             perm: PERM_READ | PERM_WRITE,
             read_queue_nums: 16,
@@ -456,36 +461,32 @@ bodies! {
         mapping_data_version: Option<DataVersion>,
         /// Keyed by topic name.
         topic_config_table: BTreeMap<String, TopicConfig>,
-        /// Upstream's `TopicQueueMappingDetail` by static topic.
+        /// By static topic. Our brokers have the mapping in the topic's settings instead.
         #[serde(skip_serializing_if = "Option::is_none")]
-        topic_queue_mapping_detail_map: Option<BTreeMap<String, serde_json::Value>>,
+        topic_queue_mapping_detail_map: Option<BTreeMap<String, TopicQueueMappingDetail>>,
         /// Keyed by the name of the static topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_info_map: Option<BTreeMap<String, TopicQueueMappingInfo>>,
-    }
-
-    /// One broker's part of a static topic.
-    TopicQueueMappingInfo {
-        /// The `brokerName` that a master and its slaves share.
-        bname: String,
-        /// Physical queue id by logical queue id.
-        curr_id_map: BTreeMap<i32, i32>,
-        /// Whether the mapping is marked as outdated.
-        dirty: bool,
-        /// Generation of the mapping; the highest wins.
-        epoch: i64,
-        /// Scope of the mapping; normally `__global__`.
-        scope: String,
-        /// Full topic name, including any namespace or retry prefix.
-        topic: String,
-        /// Number of logical queues on all brokers.
-        total_queues: i32,
     }
 
     /// Body of UPDATE_AND_CREATE_TOPIC_LIST (18).
     CreateTopicListRequestBody {
         /// Each entry is created, or updated if it exists.
         topic_config_list: Vec<TopicConfig>,
+    }
+
+    /// Body of DELETE_TOPIC_IN_BROKER_LIST (5002).
+    DeleteTopicListRequestBody {
+        /// Full topic names.
+        topic_list: Vec<String>,
+    }
+
+    /// Body of DELETE_SUBSCRIPTION_GROUP_LIST (5003).
+    DeleteSubscriptionGroupListRequestBody {
+        /// Whether the offsets of the groups are deleted, too.
+        clean_offset: bool,
+        /// Names of consumer groups.
+        group_name_list: Vec<String>,
     }
 
     /// Answer to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201), and content of `subscriptionGroup.json`.

@@ -152,6 +152,12 @@ impl RemotingCommand {
         self
     }
 
+    /// Says that the request names a physical queue, even if its topic is static.
+    #[must_use]
+    pub fn for_physical_queue(self) -> Self {
+        self.with_ext(crate::static_topic::LOGICAL_FIELD, "false")
+    }
+
     /// Sets one ext field, replacing any earlier value.
     #[must_use]
     pub fn with_ext(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {

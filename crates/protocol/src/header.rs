@@ -259,6 +259,10 @@ headers! {
         /// Whether `key` is a `UNIQ_KEY`.
         #[serde(rename = "_UNIQUE_KEY_QUERY")]
         unique_key_query: Option<bool>,
+        /// `T` if `key` is a tag (5.4 and newer).
+        index_type: Option<String>,
+        /// The last message of the previous page: `hour@topic@indexType@key@uniqueKey@position`.
+        last_key: Option<String>,
     }
 
     /// Ext fields of the response to a [`QueryMessageRequestHeader`].
@@ -442,6 +446,10 @@ headers! {
         order: Option<bool>,
         /// Identifies repeated attempts of the same ordered pop.
         attempt_id: Option<String>,
+        /// The type of `exp`: `TAG` or `SQL92`.
+        exp_type: Option<String>,
+        /// The consumer's filter (5.4 and newer).
+        exp: Option<String>,
     }
 
     /// Ext fields of the response to a [`NotificationRequestHeader`].

@@ -29,6 +29,7 @@ pub mod pull;
 pub mod quota;
 pub mod request_code;
 pub mod response_code;
+pub mod static_topic;
 mod text;
 
 pub use command::RemotingCommand;

@@ -155,6 +155,9 @@ codes! {
     AUTH_DELETE_ACL = 3008,
     AUTH_GET_ACL = 3009,
     AUTH_LIST_ACL = 3010,
+    SWITCH_TIMER_ENGINE = 5001,
+    DELETE_TOPIC_IN_BROKER_LIST = 5002,
+    DELETE_SUBSCRIPTION_GROUP_LIST = 5003,
     // Our own codes. Those from 20101 on are about dledger groups, 20201 is for the removal of
     // brokers, and those from 20301 on are about controller mode.
     DLEDGER_STATUS = 20101,

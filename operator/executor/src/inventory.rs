@@ -72,6 +72,7 @@ mod tests {
         let plain = TopicSummary {
             write_queues: 4,
             ordered: false,
+            logical_queues: None,
         };
         assert_eq!(TopicSummary::from(&fifo), plain);
         let kind = ("message.type".to_owned(), "FIFO".to_owned());

@@ -1,6 +1,6 @@
 //! The commands `message view` and `message query`.
 
-use admin::MessageExt;
+use admin::{MessageExt, MessageKeyKind, MessageQuery};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::message::MessageId;
@@ -73,7 +73,10 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
         MessageCommand::Query(args) => {
             let route = admin.require_route(&args.topic).await?;
             let found = admin
-                .query_topic(&route, &args.topic, &args.key, args.max, false)
+                .query_topic(
+                    &route,
+                    &MessageQuery::new(&args.topic, MessageKeyKind::Key, &args.key, args.max),
+                )
                 .await?;
             let values: Vec<Value> = found.iter().map(value).collect();
             args.output.show(&values, || {

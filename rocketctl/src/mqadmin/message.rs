@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use admin::{MessageExt, read_queues, select_broker_addr, track_type};
+use admin::{
+    MessageExt, MessageKeyKind, MessageQuery, read_queues, route_brokers, select_broker_addr,
+    track_type,
+};
 use anyhow::{Context, Result, bail};
 use protocol::body::{ConsumeType, MessageQueue, TopicRouteData};
 use protocol::header::PullMessageResponseHeader;
@@ -70,6 +73,16 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             END,
             value('m', "maxNum", "At most so many (default: 64)"),
             ROUTE_OF,
+            value(
+                'p',
+                "keyType",
+                "K for a key, T for a tag. Lists the newest first, with index keys",
+            ),
+            value(
+                'l',
+                "lastKey",
+                "The last index key of a broker's page: its next page",
+            ),
         ],
         |call| Box::pin(by_key(call)),
     ),
@@ -434,28 +447,60 @@ const KEYS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
+/// The same in 5.4 and newer, with the key from which a search goes on.
+const INDEX_KEYS: MqadminTableLayout = MqadminTableLayout {
+    heading: "%-50s %4s %40s %s",
+    row: "%-50s %4d %40d %s",
+    columns: &[
+        ("#Message ID", "msgId"),
+        ("#QID", "queueId"),
+        ("#Offset", "queueOffset"),
+        ("#IndexKey", "indexKey"),
+    ],
+};
+
 async fn by_key(call: MqadminCommandContext) -> Result<()> {
-    let topic = call.require("topic");
+    const HOUR_MS: i64 = 3_600_000;
+    let (topic, key) = (call.require("topic"), call.require("msgKey"));
     let route = route_for(&call, topic).await?;
-    let most = call.number("maxNum")?.unwrap_or(64);
-    let mut found = call
-        .admin
-        .query_topic(&route, topic, call.require("msgKey"), most, false)
-        .await?;
+    let key_type = call.get("keyType").unwrap_or("K");
+    let (kind, what) = match key_type {
+        "K" => (MessageKeyKind::Key, "key"),
+        "T" => (MessageKeyKind::Tag, "tag"),
+        other => bail!("--keyType is K for a key or T for a tag, not {other}"),
+    };
+    let (begin, end) = (call.time("beginTimestamp")?, call.time("endTimestamp")?);
+    let query = MessageQuery {
+        between_ms: (begin.unwrap_or(0), end.unwrap_or(i64::MAX)),
+        last_key: call.get("lastKey"),
+        ..MessageQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
+    };
+    let is_paged = call.has("keyType") || call.has("lastKey");
+    let mut found = Vec::new();
+    if is_paged {
+        for address in route_brokers(&route).values() {
+            let mut page = call.admin.query_message(address, &query).await?;
+            page.sort_by_key(|message| std::cmp::Reverse(message.physical_offset));
+            found.extend(page);
+        }
+    } else {
+        found = call.admin.query_topic(&route, &query).await?;
+    }
     retain_in_time_range(&call, &mut found)?;
     if found.is_empty() {
-        bail!(
-            "{topic} has no message with the key {}",
-            call.require("msgKey")
-        );
+        bail!("{topic} has no message with the {what} {key}");
     }
-    let mut listing = MqadminTable::new(&KEYS);
+    let mut listing = MqadminTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
     for message in &found {
-        listing.row([
-            json!(message.unique_id()),
-            json!(message.queue_id),
-            json!(message.queue_offset),
-        ]);
+        let (id, position) = (message.unique_id(), message.physical_offset);
+        let (queue, offset) = (json!(message.queue_id), json!(message.queue_offset));
+        if is_paged {
+            let hour = message.store_timestamp / HOUR_MS * HOUR_MS;
+            let index_key = format!("{hour}@{topic}@{key_type}@{key}@{id}@{position}");
+            listing.row([json!(id), queue, offset, json!(index_key)]);
+        } else {
+            listing.row([json!(id), queue, offset]);
+        }
     }
     let values: Vec<Value> = found.iter().map(as_json).collect();
     call.output
@@ -476,7 +521,10 @@ async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
     let route = route_for(&call, topic).await?;
     let mut found = call
         .admin
-        .query_topic(&route, topic, id, MAX_MESSAGES_PER_ID, true)
+        .query_topic(
+            &route,
+            &MessageQuery::new(topic, MessageKeyKind::UniqueKey, id, MAX_MESSAGES_PER_ID),
+        )
         .await?;
     if found.is_empty() {
         bail!("{topic} has no message with the unique id {id}");
@@ -565,10 +613,12 @@ async fn trace(call: MqadminCommandContext) -> Result<()> {
         .admin
         .query_topic(
             &route,
-            topic,
-            id,
-            call.number("maxNum")?.unwrap_or(64),
-            false,
+            &MessageQuery::new(
+                topic,
+                MessageKeyKind::Key,
+                id,
+                call.number("maxNum")?.unwrap_or(64),
+            ),
         )
         .await?;
     retain_in_time_range(&call, &mut found)?;

@@ -140,7 +140,7 @@ const ROUTE_OF: MqadminOptionSpec = value(
 /// Commands of Apache's tool that are not included, with the reason.
 const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 6] = [
     (
-        "static topics are not served",
+        "static topics are created with Apache's mqadmin, and cannot be remapped",
         &["updateStaticTopic", "remappingStaticTopic"],
     ),
     (

@@ -72,6 +72,8 @@ pub struct TimerSettings {
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`.
     pub log_file_size: u64,
+    /// `timerRocksDBEnable`: the files of Apache's timer wheel do not say what it has delivered.
+    pub follows_rocksdb: bool,
 }
 
 /// See the description of this module.
@@ -535,7 +537,12 @@ impl TimerMessageService {
                 index.clear()?;
                 let checkpoint = checkpoint.unwrap_or_default();
                 let of_record = |phy_offset, _| self.record(phy_offset);
-                let (units, read_time_ms) = upstream.read(checkpoint.read_time_ms, &of_record)?;
+                let (mut units, read_time_ms) =
+                    upstream.read(checkpoint.read_time_ms, &of_record)?;
+                if self.settings.follows_rocksdb {
+                    // The whole timer topic is read instead.
+                    units.clear();
+                }
                 index.add(&units)?;
                 index.sync()?;
                 if !units.is_empty() {
@@ -546,6 +553,7 @@ impl TimerMessageService {
                 }
                 // Upstream's `TimerMessageStore.recover` uses the lower of the two offsets, too.
                 let queue_offset = match checkpoint.master_queue_offset {
+                    _ if self.settings.follows_rocksdb => 0,
                     0 => checkpoint.queue_offset,
                     masters => checkpoint.queue_offset.min(masters),
                 };
@@ -935,6 +943,28 @@ impl TimerMessageService {
         messages.into_iter().filter_map(restore).collect()
     }
 
+    /// Whether the key index has a later record of this message: its delivery, its recall, or a
+    /// copy that waits instead of it (upstream `Timeline`).
+    fn is_superseded(&self, message: &MessageRecordView<'_>) -> bool {
+        let text = |name| std::str::from_utf8(message.property(name)?).ok();
+        let (Some(key), Some(topic)) = (text(property::UNIQ_KEY), text(property::REAL_TOPIC))
+        else {
+            return false;
+        };
+        let is_successor = |other: MessageRecordView<'_>| {
+            let has_same = |name| other.property(name) == message.property(name);
+            other.physical_offset > message.physical_offset
+                && has_same(property::UNIQ_KEY)
+                && has_same(TIMER_OUT_MS)
+                && (other.topic == topic.as_bytes() || has_same(property::REAL_TOPIC))
+        };
+        [topic, TIMER_TOPIC].into_iter().any(|topic| {
+            let found = self.store.query(topic, key, usize::MAX, 0, i64::MAX);
+            let mut records = found.records.iter();
+            records.any(|record| MessageRecordView::parse(record).is_ok_and(is_successor))
+        })
+    }
+
     /// Delivers one batch of the messages that are due at the time `complete_until`.
     fn deliver_due(
         &self,
@@ -1049,6 +1079,9 @@ impl TimerMessageService {
 
     /// The message as consumers get it.
     fn restore<'a>(&self, record: MessageRecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
+        if self.settings.follows_rocksdb && self.is_superseded(&record) {
+            return None;
+        }
         let mut properties = record.properties.to_vec();
         if record.property(TIMER_ROLLED_FROM).is_some() {
             remove_property(&mut properties, TIMER_ROLLED_FROM);

@@ -53,6 +53,8 @@ pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
     let rocksdb = [
         "consumequeue_r",
         "consumequeue/CURRENT",
+        "consumequeue_rocksdb/CURRENT",
+        "config/rdb/CURRENT",
         "config/topics/CURRENT",
         "config/subscriptionGroups/CURRENT",
         "config/consumerOffsets/CURRENT",
@@ -60,7 +62,7 @@ pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
     ];
     if let Some(found) = rocksdb.iter().find(|name| root.join(name).exists()) {
         return Err(StoreError::Unsupported(format!(
-            "{} belongs to a RocksDB store (storeType=defaultRocksDB), which this broker does not read: \
+            "{} belongs to a RocksDB store (storeType=defaultRocksDB, rocksdbCQDoubleWriteEnable or configManagerVersion=v2), which this broker does not read: \
              let its own broker serve it until consumers have drained it, and send new messages elsewhere",
             root.join(found).display()
         )));
@@ -172,6 +174,9 @@ mod tests {
         for (file, sentence) in [
             ("consumequeue/CURRENT", "belongs to a RocksDB store"),
             ("consumequeue_r/CURRENT", "belongs to a RocksDB store"),
+            ("consumequeue_rocksdb/CURRENT", "belongs to a RocksDB store"),
+            ("config/rdb/CURRENT", "belongs to a RocksDB store"),
+            ("config/metadata/CURRENT", "belongs to a RocksDB store"),
             ("config/topics/CURRENT", "belongs to a RocksDB store"),
             (
                 "config/subscriptionGroups/CURRENT",

@@ -148,15 +148,29 @@ impl MessageStore {
         begin: i64,
         end: i64,
     ) -> QueryMessageResult {
+        self.query_below(topic, key, max, (begin, end), u64::MAX)
+    }
+
+    /// Like [`MessageStore::query`], for the records before a position of the log: the next page.
+    pub fn query_below(
+        &self,
+        topic: &str,
+        key: &str,
+        max: usize,
+        (begin, end): (i64, i64),
+        below: u64,
+    ) -> QueryMessageResult {
         let Some(index) = &self.index else {
             return QueryMessageResult::default();
         };
         let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
         let max = max.min(MAX_QUERY);
-        let found = index.query(hash, max, begin, end).unwrap_or_else(|error| {
-            tracing::error!(topic, key, %error, "the index cannot be read");
-            Vec::new()
-        });
+        let found = index
+            .query(hash, max, begin, end, below)
+            .unwrap_or_else(|error| {
+                tracing::error!(topic, key, %error, "the index cannot be read");
+                Vec::new()
+            });
         // The index contains only hashes and whole seconds. Remove records that do not match
         // exactly.
         let wanted = |record: &Bytes| {

@@ -7,6 +7,8 @@ mod config;
 mod delays;
 mod limits;
 mod offsets;
+mod rocksdb;
+mod search;
 pub(crate) mod support;
 mod takeover;
 mod timers;

@@ -373,3 +373,35 @@ async fn groups_are_created_listed_and_deleted() {
     assert_eq!(offsets["offsetTable"].to_string(), r#"{"T@H1":{"0":5}}"#);
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topics_and_groups_are_deleted_in_lists() {
+    let rig = TestBroker::start().await;
+    let (admin, metadata) = (&rig.admin, &rig.broker.state.metadata);
+    for name in ["A", "B", "C"] {
+        admin.create_topic(name, 1).await;
+        admin.create_group(name).await;
+        metadata.offsets.commit(name, "C", 0, 0);
+    }
+    let topics = || ["A", "B", "C"].map(|name| metadata.topics.get(name).is_some());
+    for (list, expected) in [
+        (r#"["A","TBW102"]"#, [true; 3]),
+        (r#"["A","B","A"]"#, [false, false, true]),
+    ] {
+        let body = format!(r#"{{"topicList":{list}}}"#);
+        let response = admin
+            .with_body(code::DELETE_TOPIC_IN_BROKER_LIST, body)
+            .await;
+        assert_eq!((response.code == 0, topics()), (!expected[0], expected));
+    }
+    let groups = r#"{"cleanOffset":true,"groupNameList":["A","B"]}"#;
+    let response = admin
+        .with_body(code::DELETE_SUBSCRIPTION_GROUP_LIST, groups)
+        .await;
+    assert_eq!(response.code, 0, "{:?}", response.remark);
+    for (name, stays) in [("A", false), ("B", false), ("C", true)] {
+        assert_eq!(metadata.groups.find(name).is_some(), stays);
+        assert_eq!(metadata.offsets.query(name, "C", 0).is_some(), stays);
+    }
+    rig.stop().await;
+}

@@ -211,6 +211,19 @@ impl<'a> SafetyGate<'a> {
         let Some((_, own)) = self.inventories().get(&group) else {
             return StepRisk::KeyOrder.waits(self.no_answer(group));
         };
+        let fixed: Vec<String> = (own.topics.iter())
+            .filter(|(_, topic)| topic.logical_queues.is_some_and(|queues| queues > 0))
+            .map(|(name, _)| name.clone())
+            .collect();
+        if !fixed.is_empty() {
+            return StepRisk::KeyOrder.refuses(
+                format!(
+                    "the queues of its static topics ({}) cannot move",
+                    list(&fixed)
+                ),
+                "delete these topics, or raise spec.broker.groups again",
+            );
+        }
         let pinned: Vec<String> = (own.topics.iter())
             .filter(|(_, topic)| topic.ordered && topic.write_queues > 0)
             .filter(|(name, _)| !self.cluster.broker.rebalance_topics.contains(*name))

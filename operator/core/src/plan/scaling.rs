@@ -3,7 +3,7 @@
 //! A new group takes no messages until it has the topics and consumer groups of the others. Ordered
 //! and compacted topics are left out, because with more queues a key goes to another queue, unless
 //! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then,
-//! too.
+//! too. Static topics are never copied, and a group with a queue of one is not removed.
 //!
 //! Groups are removed one at a time, the highest first:
 //! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
@@ -51,6 +51,9 @@ pub struct TopicSummary {
     /// The order of each key's messages matters, and the key decides about the queue: the topic is
     /// FIFO or compacted.
     pub ordered: bool,
+    /// Of a static topic: its logical queues on this broker. Such a topic is never copied, because
+    /// its queues are fixed.
+    pub logical_queues: Option<usize>,
 }
 
 /// Attribute of a topic: the type of its messages (5.x).
@@ -71,6 +74,10 @@ impl From<&TopicConfig> for TopicSummary {
             ordered: config.order
                 || message_type.is_some_and(|kind| kind == FIFO)
                 || policy.is_some_and(|policy| policy.eq_ignore_ascii_case(COMPACTION)),
+            logical_queues: config
+                .mapping_detail
+                .as_ref()
+                .map(|mapping| mapping.queues().count()),
         }
     }
 }
@@ -369,7 +376,8 @@ impl ScalingPlanner<'_> {
         others: &[(i32, String, Arc<BrokerMetadataInventory>)],
     ) -> Vec<PlannedMetadataCopy> {
         let may_spread = |name: &String, topic: &TopicSummary| {
-            !topic.ordered || self.cluster.broker.rebalance_topics.contains(name)
+            topic.logical_queues.is_none()
+                && (!topic.ordered || self.cluster.broker.rebalance_topics.contains(name))
         };
         let mut topics: BTreeSet<&String> = own.topics.keys().collect();
         let mut groups: BTreeSet<&String> = own.consumer_groups.iter().collect();
@@ -409,9 +417,12 @@ impl ScalingPlanner<'_> {
         };
         for topic in topics {
             let has = |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
-            let Some((_, from, _)) = all.iter().find(|(.., inventory)| has(inventory)) else {
+            let Some((_, from, source)) = all.iter().find(|(.., inventory)| has(inventory)) else {
                 continue;
             };
+            if source.topics[&topic].logical_queues.is_some() {
+                continue;
+            }
             let lacking = all.iter().filter(|(.., inventory)| !has(inventory));
             let copies: Vec<PlannedMetadataCopy> = lacking
                 .map(|(_, to, _)| PlannedMetadataCopy {
@@ -614,7 +625,7 @@ fn metadata_to_migrate(
     let topics: Vec<(&String, &TopicSummary)> = own
         .topics
         .iter()
-        .filter(|(name, topic)| moves(name, topic))
+        .filter(|(name, topic)| topic.logical_queues.is_none() && moves(name, topic))
         .collect();
     stay.iter()
         .map(|(_, to, inventory)| {

@@ -14,6 +14,7 @@ fn has_topics(fake: &FakeKube, group: i32, topics: &[(&str, i32)]) {
         let topic = TopicSummary {
             write_queues: *write_queues,
             ordered: name.starts_with("keyed"),
+            logical_queues: None,
         };
         ((*name).to_owned(), topic)
     };

@@ -4,6 +4,7 @@
 //! Readers take a snapshot without a lock, and writers replace the snapshot. It has both the table
 //! and its version, so a registration always sends a matching pair.
 
+mod mapping_file;
 mod table;
 
 use std::collections::{BTreeMap, HashMap};
@@ -47,6 +48,10 @@ const OFFSET_MOVED_EVENT: &str = "OFFSET_MOVED_EVENT";
 pub const TRANS_HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 /// Op messages, which say which half messages are finished.
 pub const TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
+/// The half messages of an Apache broker with `transRocksDBEnable`.
+pub const ROCKSDB_TRANS_HALF_TOPIC: &str = "RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC";
+/// Its op messages.
+pub const ROCKSDB_TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_ROCKSDB_TRANS_OP_HALF_TOPIC";
 /// Half messages that were given up: their producers were asked too often, or they are too old.
 pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 /// The leases of popped messages, see [`crate::pop`].
@@ -67,6 +72,8 @@ const SYSTEM_TOPICS: &[&str] = &[
     TRANS_HALF_TOPIC,
     TRACE_TOPIC,
     TRANS_OP_HALF_TOPIC,
+    ROCKSDB_TRANS_HALF_TOPIC,
+    ROCKSDB_TRANS_OP_HALF_TOPIC,
     TRANS_CHECK_MAX_TIME_TOPIC,
     SELF_TEST_TOPIC,
     OFFSET_MOVED_EVENT,
@@ -80,6 +87,8 @@ const NOT_ALLOWED_TO_SEND: &[&str] = &[
     SCHEDULE_TOPIC,
     TRANS_HALF_TOPIC,
     TRANS_OP_HALF_TOPIC,
+    ROCKSDB_TRANS_HALF_TOPIC,
+    ROCKSDB_TRANS_OP_HALF_TOPIC,
     TRANS_CHECK_MAX_TIME_TOPIC,
     SELF_TEST_TOPIC,
     OFFSET_MOVED_EVENT,
@@ -283,6 +292,8 @@ pub struct TopicConfigManager {
     /// Whether light queues are served (`enableLmq`).
     serves_light_queues: bool,
     path: PathBuf,
+    /// Whether there are or were static topics, so that their file must be kept up to date.
+    saves_mappings: AtomicBool,
     saver: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     registrar: NamesrvRegistrar,
@@ -304,7 +315,8 @@ impl TopicConfigManager {
         } else {
             config_file::read(&path)?
         };
-        let stored = stored.unwrap_or_default();
+        let mut stored = stored.unwrap_or_default();
+        mapping_file::take_over(&path, &mut stored.topic_config_table)?;
         let mut topics = TopicSet::with_capacity(stored.topic_config_table.len());
         for topic in stored.topic_config_table {
             check_attributes(&topic).map_err(|reason| {
@@ -331,8 +343,10 @@ impl TopicConfigManager {
         topics.iter().for_each(|t| t.set_registered());
         let mut version = stored.data_version;
         version.next_version(clock.now_ms());
+        let table = TopicTable::new(topics, version);
         Ok(Self {
-            table: ArcSwap::from_pointee(TopicTable::new(topics, version)),
+            saves_mappings: AtomicBool::new(table.has_static_topics()),
+            table: ArcSwap::from_pointee(table),
             writing: Mutex::new(()),
             system: wanted.into_iter().map(|t| t.topic_name).collect(),
             serves_light_queues: config.enable_lmq,
@@ -606,7 +620,7 @@ impl TopicConfigManager {
                 .collect(),
             ..TopicConfigSerializeWrapper::default()
         };
-        serde_json::to_string_pretty(&wrapper).unwrap_or_default()
+        config_file::with_checksum(&serde_json::to_string_pretty(&wrapper).unwrap_or_default())
     }
 
     /// Removes a topic from the table. Returns false if it does not exist. The caller deletes its
@@ -729,6 +743,12 @@ impl TopicConfigManager {
     fn save(&self, table: Arc<TopicTable>) {
         if self.agreement.is_shared() {
             return;
+        }
+        let is_needed = table.has_static_topics();
+        if self.saves_mappings.fetch_or(is_needed, Ordering::Relaxed) || is_needed {
+            let (path, table) = (mapping_file::path(&self.path), Arc::clone(&table));
+            self.saver
+                .save_later(path, move || mapping_file::encode(&table));
         }
         // Encoding a large table takes long, and there may be many changes at once, so it is done
         // later.
@@ -871,12 +891,22 @@ pub fn validate_config(config: &TopicConfig) -> Result<(), String> {
     if !(0..=perm::PRIORITY * 2 - 1).contains(&config.perm) {
         return Err(format!("perm {} has unknown bits", config.perm));
     }
-    check_attributes(config)
+    check_attributes(config)?;
+    let queues = config.read_queue_nums.min(config.write_queue_nums);
+    let mapping = config.mapping_detail.as_ref();
+    mapping.map_or(Ok(()), |mapping| mapping.check_queues(queues))
 }
 
-/// Refuses a topic whose attributes need a kind of storage that this broker does not have.
-/// Otherwise its messages would be lost or misread later.
+/// Refuses a topic whose attributes or mapping need a kind of storage that this broker does not
+/// have. Otherwise its messages would be lost or misread later.
 pub fn check_attributes(config: &TopicConfig) -> Result<(), String> {
+    let mapping = config.mapping_detail.as_ref();
+    if let Some(queue) = mapping.and_then(|mapping| mapping.remapped_queue()) {
+        return Err(format!(
+            "queue {queue} of the static topic {} is remapped from one broker to another, and this broker serves only queues that stay where they were created",
+            config.topic_name
+        ));
+    }
     let reason = |key: &str, value: &str| match (key, value.to_ascii_uppercase().as_str()) {
         ("queue.type", "BATCHCQ") => Some("keep batch consume queues"),
         ("message.type", "LITE") => Some("keep lite topics"),

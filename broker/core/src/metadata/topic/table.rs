@@ -41,36 +41,46 @@ impl Eq for NameKeyedTopic {}
 /// Topics by name. Every send and every pull looks for one, and the standard hash function would
 /// take most of the time.
 #[derive(Clone, Default)]
-pub(super) struct TopicSet(HashSet<NameKeyedTopic, RandomState>);
+pub(super) struct TopicSet {
+    all: HashSet<NameKeyedTopic, RandomState>,
+    /// How many of them are static.
+    static_topics: usize,
+}
 
 impl TopicSet {
     pub(super) fn with_capacity(topics: usize) -> Self {
-        Self(HashSet::with_capacity_and_hasher(
-            topics,
-            RandomState::default(),
-        ))
+        Self {
+            all: HashSet::with_capacity_and_hasher(topics, RandomState::default()),
+            static_topics: 0,
+        }
     }
 
     pub(super) fn get(&self, topic: &str) -> Option<&Arc<Topic>> {
-        self.0.get(topic).map(|found| &found.0)
+        self.all.get(topic).map(|found| &found.0)
     }
 
     /// Adds a topic. It replaces one with the same name.
     pub(super) fn put(&mut self, topic: Arc<Topic>) {
-        self.0.replace(NameKeyedTopic(topic));
+        self.remove(topic.name());
+        self.static_topics += usize::from(topic.config.mapping_detail.is_some());
+        self.all.insert(NameKeyedTopic(topic));
     }
 
     /// Adds a topic if there is none with the same name.
     pub(super) fn put_if_absent(&mut self, topic: &Arc<Topic>) {
-        self.0.insert(NameKeyedTopic(Arc::clone(topic)));
+        if self.get(topic.name()).is_none() {
+            self.put(Arc::clone(topic));
+        }
     }
 
     pub(super) fn remove(&mut self, topic: &str) {
-        self.0.remove(topic);
+        if let Some(NameKeyedTopic(gone)) = self.all.take(topic) {
+            self.static_topics -= usize::from(gone.config.mapping_detail.is_some());
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
-        self.0.iter().map(|topic| &topic.0)
+        self.all.iter().map(|topic| &topic.0)
     }
 }
 
@@ -114,12 +124,18 @@ impl TopicTable {
 
     /// The number of topics.
     pub fn len(&self) -> usize {
-        self.topics.0.len()
+        self.topics.all.len()
     }
 
     /// In practice this is never true, because system topics always exist.
     pub fn is_empty(&self) -> bool {
-        self.topics.0.is_empty()
+        self.topics.all.is_empty()
+    }
+
+    /// Whether any topic is static.
+    #[inline]
+    pub fn has_static_topics(&self) -> bool {
+        self.topics.static_topics > 0
     }
 
     /// The version of the table, which grows with each change.

@@ -16,13 +16,14 @@ fn groups(groups: i32, more: Value) -> ValidatedClusterSpec {
     cluster(json!({"mode": "multi-master", "broker": broker}))
 }
 
-/// `orders:4`, or `!orders:4` for an ordered topic.
+/// `orders:4`, `!orders:4` for an ordered topic, or `#orders:4` for a static one.
 fn inventory(topics: &[&str]) -> BrokerMetadataInventory {
     let topic = |text: &&str| {
-        let (name, queues) = text.trim_start_matches('!').split_once(':').unwrap();
+        let (name, queues) = text.trim_start_matches(['!', '#']).split_once(':').unwrap();
         let topic = TopicSummary {
             write_queues: queues.parse().unwrap(),
             ordered: text.starts_with('!'),
+            logical_queues: text.starts_with('#').then(|| queues.parse().unwrap()),
         };
         (name.to_owned(), topic)
     };
@@ -373,6 +374,23 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
         .find(|pod| pod.name == "demo-broker-0-0");
     gone.unwrap().ignored = true;
     assert!(permission(&plan(&three, &seen), "demo-broker-2-0"));
+}
+
+#[test]
+fn a_static_topic_is_not_copied_and_keeps_the_groups_with_its_queues() {
+    let named = json!({"rebalanceTopics": ["fixed"]});
+    let two = groups(2, named.clone());
+    let mut seen = observed(&two, &[&["a:4", "#fixed:4"], &[]]);
+    note(&mut seen, 1, BrokerGroupCloseReason::Joining);
+    assert_eq!(copies(&plan(&two, &seen)), ["0→1: a"]);
+
+    let one = groups(1, named);
+    let refused = plan(&one, &observed(&two, &[&["#fixed:4"], &["#fixed:4"]]));
+    let scale_in = refused.scaling.scale_in.unwrap();
+    assert!(scale_in.is_refused && scale_in.waiting.unwrap().contains("static topics (fixed)"));
+    let without_queues = plan(&one, &observed(&two, &[&[], &["#fixed:0"]]));
+    assert!(copies(&without_queues).is_empty());
+    assert_eq!(removal(&without_queues), (ScaleInStep::Draining, 2));
 }
 
 #[test]

@@ -1,0 +1,54 @@
+//! `config/topicQueueMapping.json`, where Apache's broker keeps the mappings of static topics.
+//!
+//! Here a mapping is a part of its topic's settings, so it is logged, copied and deleted with them.
+//! This file is read only after Apache's broker has had the store, and is written for its return.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use protocol::body::{DataVersion, TopicConfig};
+use protocol::static_topic::TopicQueueMappingDetail;
+use serde::{Deserialize, Serialize};
+
+use super::TopicTable;
+use crate::config_file::{self, ConfigFileError};
+
+/// Upstream's `TopicQueueMappingSerializeWrapper`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct TopicQueueMappingFile {
+    data_version: DataVersion,
+    topic_queue_mapping_info_map: BTreeMap<String, TopicQueueMappingDetail>,
+}
+
+/// The file beside `topics.json`.
+pub(super) fn path(topics_file: &Path) -> PathBuf {
+    topics_file.with_file_name("topicQueueMapping.json")
+}
+
+/// Adds the mappings to topics that another program has written to `topics_file`.
+pub(super) fn take_over(
+    topics_file: &Path,
+    topics: &mut [TopicConfig],
+) -> Result<(), ConfigFileError> {
+    let file: Option<TopicQueueMappingFile> = config_file::read(&path(topics_file))?;
+    let mut mappings = file.unwrap_or_default().topic_queue_mapping_info_map;
+    if !mappings.is_empty() && config_file::is_foreign(topics_file) {
+        for topic in topics.iter_mut().filter(|t| t.mapping_detail.is_none()) {
+            topic.mapping_detail = mappings.remove(&topic.topic_name).map(Box::new);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn encode(table: &TopicTable) -> String {
+    let mappings = table.iter().filter_map(|topic| {
+        let mapping = topic.config.mapping_detail.as_deref()?;
+        Some((topic.name().to_owned(), mapping.clone()))
+    });
+    let file = TopicQueueMappingFile {
+        data_version: *table.version(),
+        topic_queue_mapping_info_map: mappings.collect(),
+    };
+    serde_json::to_string_pretty(&file).unwrap_or_default()
+}

@@ -1,0 +1,158 @@
+//! Static topics: a fixed number of logical queues, each of which is a physical queue on one broker
+//! (upstream package `protocol.statictopic`). Java clients of 5.x name the logical queue in their
+//! requests, and the broker translates it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// Ext field of requests for one queue. With `false`, the queue id is a physical one even if the
+/// topic is static.
+pub const LOGICAL_FIELD: &str = "lo";
+
+/// One broker's part of a static topic, as routes have it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TopicQueueMappingInfo {
+    /// The `brokerName` that a master and its slaves share.
+    pub bname: String,
+    /// Physical queue id by logical queue id.
+    pub curr_id_map: BTreeMap<i32, i32>,
+    /// Whether the mapping is marked as outdated.
+    pub dirty: bool,
+    /// Generation of the mapping; the highest wins.
+    pub epoch: i64,
+    /// Scope of the mapping; normally `__global__`.
+    pub scope: String,
+    /// Full topic name, including any namespace or retry prefix.
+    pub topic: String,
+    /// Number of logical queues on all brokers.
+    pub total_queues: i32,
+}
+
+/// The logical queues of a static topic that one broker has.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TopicQueueMappingDetail {
+    /// The `brokerName` of this broker.
+    pub bname: String,
+    /// Generation of the mapping; it grows with each change.
+    pub epoch: i64,
+    /// By logical queue id: the physical queues that it has been, the current one last.
+    pub hosted_queues: BTreeMap<i32, Vec<LogicQueueMappingItem>>,
+    /// Clients name the queues after it, instead of a broker.
+    pub scope: String,
+    /// Full topic name, including any namespace.
+    pub topic: String,
+    /// Number of logical queues on all brokers.
+    pub total_queues: i32,
+}
+
+impl Default for TopicQueueMappingDetail {
+    fn default() -> Self {
+        Self {
+            bname: String::new(),
+            epoch: 0,
+            hosted_queues: BTreeMap::new(),
+            scope: "__global__".to_owned(),
+            topic: String::new(),
+            total_queues: 0,
+        }
+    }
+}
+
+/// The part of a logical queue that lies in one physical queue.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LogicQueueMappingItem {
+    /// The broker with the physical queue.
+    pub bname: String,
+    /// Physical offset at which the part ends; -1 while it grows.
+    pub end_offset: i64,
+    /// How often the logical queue had been moved before.
+    #[serde(rename = "gen")]
+    pub generation: i32,
+    /// Logical offset at which the part begins.
+    pub logic_offset: i64,
+    /// The physical queue.
+    pub queue_id: i32,
+    /// Physical offset at which the part begins.
+    pub start_offset: i64,
+}
+
+impl Default for LogicQueueMappingItem {
+    fn default() -> Self {
+        Self {
+            bname: String::new(),
+            end_offset: -1,
+            generation: 0,
+            logic_offset: 0,
+            queue_id: 0,
+            start_offset: 0,
+        }
+    }
+}
+
+impl TopicQueueMappingDetail {
+    /// The logical and the physical id of each queue that this broker has now.
+    pub fn queues(&self) -> impl Iterator<Item = (i32, i32)> {
+        self.hosted_queues.iter().filter_map(|(logical, items)| {
+            let current = items.last().filter(|item| item.bname == self.bname)?;
+            Some((*logical, current.queue_id))
+        })
+    }
+
+    /// The physical id of a logical queue, if it is on this broker.
+    pub fn physical_id(&self, logical: i32) -> Option<i32> {
+        let current = self.hosted_queues.get(&logical)?.last()?;
+        (current.bname == self.bname).then_some(current.queue_id)
+    }
+
+    /// What name servers pass on to clients.
+    pub fn info(&self) -> TopicQueueMappingInfo {
+        TopicQueueMappingInfo {
+            bname: self.bname.clone(),
+            curr_id_map: self.queues().collect(),
+            dirty: false,
+            epoch: self.epoch,
+            scope: self.scope.clone(),
+            topic: self.topic.clone(),
+            total_queues: self.total_queues,
+        }
+    }
+
+    /// The first logical queue that was moved to or from this broker. The offsets of all others are
+    /// those of their physical queues.
+    pub fn remapped_queue(&self) -> Option<i32> {
+        let is_whole = |items: &[LogicQueueMappingItem]| {
+            matches!(items, [only] if only.bname == self.bname
+                && (only.logic_offset, only.start_offset) == (0, 0))
+        };
+        let mut queues = self.hosted_queues.iter();
+        queues.find_map(|(logical, items)| (!is_whole(items)).then_some(*logical))
+    }
+
+    /// Checks that each logical queue has one of so many physical queues to itself.
+    ///
+    /// # Errors
+    ///
+    /// A sentence that names the first queue for which this does not hold.
+    pub fn check_queues(&self, physical_queues: i32) -> Result<(), String> {
+        let name = &self.topic;
+        let mut used = BTreeSet::new();
+        for (logical, physical) in self.queues() {
+            if !(0..self.total_queues).contains(&logical) {
+                return Err(format!(
+                    "the static topic {name} has {} queues, and so no queue {logical}",
+                    self.total_queues
+                ));
+            }
+            if !(0..physical_queues).contains(&physical) || !used.insert(physical) {
+                return Err(format!(
+                    "queue {logical} of the static topic {name} needs the read and write queue {physical} of this broker for itself"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
