@@ -20,6 +20,7 @@ const BROKER_KEYS: &[&str] = &[
     "grpcServerPort",
     "useEndpointPortFromRequest",
     "enableTopicMessageTypeCheck",
+    "maxLiteTopicSize",
 ];
 /// The other keys that are read. `rocketMQClusterName` only tells a proxy where its own topics are.
 const OTHER_KEYS: &[&str] = &[

@@ -241,6 +241,10 @@ pub struct Subscription {
     pub receive_batch_size: Option<i32>,
     #[prost(message, optional, tag = "5")]
     pub long_polling_timeout: Option<Duration>,
+    #[prost(int32, optional, tag = "6")]
+    pub lite_subscription_quota: Option<i32>,
+    #[prost(int32, optional, tag = "7")]
+    pub max_lite_topic_size: Option<i32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -483,6 +487,14 @@ pub struct TelemetryCommand {
     pub verify_message_result: Option<Nonce>,
     #[prost(message, optional, tag = "5")]
     pub recover_orphaned_transaction_command: Option<RecoverOrphanedTransactionCommand>,
+    #[prost(message, optional, tag = "9")]
+    pub notify_unsubscribe_lite_command: Option<NotifyUnsubscribeLiteCommand>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct NotifyUnsubscribeLiteCommand {
+    #[prost(string, tag = "1")]
+    pub lite_topic: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -509,6 +521,8 @@ pub struct ChangeInvisibleDurationRequest {
     pub invisible_duration: Option<Duration>,
     #[prost(string, tag = "5")]
     pub message_id: String,
+    #[prost(bool, optional, tag = "7")]
+    pub suspend: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -535,6 +549,38 @@ pub struct RecallMessageResponse {
     pub message_id: String,
 }
 
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct OffsetOption {
+    #[prost(int32, optional, tag = "1")]
+    pub policy: Option<i32>,
+    #[prost(int64, optional, tag = "2")]
+    pub offset: Option<i64>,
+    #[prost(int64, optional, tag = "3")]
+    pub tail_n: Option<i64>,
+    #[prost(int64, optional, tag = "4")]
+    pub timestamp: Option<i64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SyncLiteSubscriptionRequest {
+    #[prost(int32, tag = "1")]
+    pub action: i32,
+    #[prost(message, optional, tag = "2")]
+    pub topic: Option<Resource>,
+    #[prost(message, optional, tag = "3")]
+    pub group: Option<Resource>,
+    #[prost(string, repeated, tag = "4")]
+    pub lite_topic_set: Vec<String>,
+    #[prost(message, optional, tag = "6")]
+    pub offset_option: Option<OffsetOption>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SyncLiteSubscriptionResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: Option<Status>,
+}
+
 /// Values of the enumerations.
 macro_rules! values {
     ($($(#[$meta:meta])* $module:ident { $($name:ident = $value:literal),* $(,)? })*) => {
@@ -556,7 +602,9 @@ values! {
     /// [`FilterExpression::kind`].
     filter { TAG = 1, SQL = 2 }
     /// [`Settings::client_type`].
-    client_type { PRODUCER = 1, PUSH_CONSUMER = 2, SIMPLE_CONSUMER = 3 }
+    client_type { PRODUCER = 1, PUSH_CONSUMER = 2, SIMPLE_CONSUMER = 3, LITE_PUSH_CONSUMER = 5, LITE_SIMPLE_CONSUMER = 6 }
+    /// [`SyncLiteSubscriptionRequest::action`].
+    lite_action { PARTIAL_ADD = 0, PARTIAL_REMOVE = 1, COMPLETE_ADD = 2, COMPLETE_REMOVE = 3 }
     /// [`EndTransactionRequest::resolution`].
     resolution { COMMIT = 1, ROLLBACK = 2 }
 }

@@ -285,6 +285,7 @@ impl GrpcGateway {
                 queue_id: handle.queue.id,
                 extra_info: handle.to_string(),
                 offset: handle.offset,
+                lite_topic: None,
             };
             let request = RemotingCommand::request(subject.code).with_header(&header);
             let response = self.ask_master(link, subject.principal(), request).await;
@@ -326,6 +327,8 @@ impl GrpcGateway {
                 extra_info: handle.to_string(),
                 offset: handle.offset,
                 invisible_time: invisible_ms,
+                lite_topic: None,
+                suspend: request.suspend,
             };
             let request = RemotingCommand::request(code).with_header(&header);
             let response = self.ask_master(&link, subject.principal(), request).await?;

@@ -15,10 +15,10 @@ use grpc::message::{
 };
 use md5::Digest as _;
 use memory::MemoryReservation;
-use protocol::RemotingCommand;
 use protocol::compression::decompress;
 use protocol::header::PopMessageResponseHeader;
 use protocol::message::{MessageRecordView, properties, property, records, sys_flag};
+use protocol::{RemotingCommand, lite};
 
 use super::messages::{self, BORN_HOST, PRIORITY, RESERVED, TRACE_CONTEXT, TransactionId};
 use crate::messaging::pop::{PopResult, ValidatedPopRequest};
@@ -236,6 +236,7 @@ struct StoredSystemProperties<'a> {
     delay_level: Option<&'a str>,
     priority: Option<&'a str>,
     transaction: Option<&'a str>,
+    lite_topic: Option<&'a str>,
 }
 
 impl MessageTranslator {
@@ -267,6 +268,8 @@ impl MessageTranslator {
                 property::DELAY => &mut own.delay_level,
                 PRIORITY => &mut own.priority,
                 property::TRAN_MSG => &mut own.transaction,
+                lite::LITE_TOPIC_PROPERTY => &mut own.lite_topic,
+                lite::QUEUES_PROPERTY if value.starts_with(lite::QUEUE_PREFIX) => continue,
                 _ => {
                     if !RESERVED.contains(&name) {
                         message
@@ -297,10 +300,12 @@ impl MessageTranslator {
             _ if is_delayed => message_type::DELAY,
             _ if own.group.is_some() => message_type::FIFO,
             _ if system.priority.is_some() => message_type::PRIORITY,
+            _ if own.lite_topic.is_some() => message_type::LITE,
             _ => message_type::NORMAL,
         };
         set_optional(&mut system.tag, own.tag);
         set_optional(&mut system.message_group, own.group);
+        set_optional(&mut system.lite_topic, own.lite_topic);
         set_optional(&mut system.trace_context, own.trace_context);
         system.keys.clear();
         let keys = own.keys.unwrap_or_default().split_whitespace();

@@ -6,12 +6,14 @@ use std::io::Read;
 
 use broker_core::metadata::topic::Topic;
 use bytes::Bytes;
+use config::broker::BrokerConfig;
 use flate2::read::GzDecoder;
 use grpc::code;
 use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
 use protocol::message::{java_string_hash, property, push_property, sys_flag};
-use protocol::response_code;
+use protocol::{lite, response_code};
 
+use crate::messaging::put::validate_lite_topic;
 use crate::messaging::timers::ILLEGAL_TIME_REMARK;
 use crate::request_error::RequestError;
 
@@ -74,6 +76,7 @@ pub(super) const RESERVED: &[&str] = &[
     BORN_HOST,
     BORN_TIMESTAMP,
     PRIORITY,
+    lite::LITE_TOPIC_PROPERTY,
     "ARRIVE_TIME",
     "DUP_INFO",
     "EXTEND_UNIQ_INFO",
@@ -98,6 +101,7 @@ pub(super) struct ValidatedGrpcMessage {
     /// See [`message_type`].
     pub(super) kind: i32,
     pub(super) group: Option<String>,
+    pub(super) lite_topic: Option<String>,
 }
 
 impl ValidatedGrpcMessage {
@@ -211,14 +215,12 @@ pub(super) fn validate_message(
     if system.message_id.trim().is_empty() || is_controlled(&system.message_id) {
         return refuse(code::ILLEGAL_MESSAGE_ID, "the message has no id");
     }
-    if system.lite_topic.is_some() {
-        return refuse(code::NOT_IMPLEMENTED, "lite topics are not served");
-    }
     let kind = match &system {
         system if system.message_type == message_type::TRANSACTION => message_type::TRANSACTION,
         system if system.delivery_timestamp.is_some() => message_type::DELAY,
         system if system.message_group.is_some() => message_type::FIFO,
         system if system.priority.is_some() => message_type::PRIORITY,
+        system if system.lite_topic.is_some() => message_type::LITE,
         _ => message_type::NORMAL,
     };
     if system.priority.is_some_and(|priority| priority < 0) {
@@ -239,6 +241,7 @@ pub(super) fn validate_message(
         (property::KEYS, Some(&*system.keys.join(" "))),
         (property::TRAN_MSG, is_half.then_some("true")),
         (property::SHARDING_KEY, system.message_group.as_deref()),
+        (lite::LITE_TOPIC_PROPERTY, system.lite_topic.as_deref()),
         (property::PGROUP, Some(topic)),
         (
             TRACE_CONTEXT,
@@ -276,6 +279,7 @@ pub(super) fn validate_message(
         born_timestamp: born.unwrap_or(0),
         kind,
         group: system.message_group,
+        lite_topic: system.lite_topic,
     })
 }
 
@@ -310,6 +314,11 @@ pub(super) fn queue_of_group(group: &str, queues: i32) -> i32 {
     }
 }
 
+pub(super) fn check_lite_topic(config: &BrokerConfig, name: &str) -> Result<(), Status> {
+    validate_lite_topic(config, name)
+        .map_err(|error| Status::new(code::ILLEGAL_LITE_TOPIC, error.to_string()))
+}
+
 /// The types of messages that a topic takes, by its attribute `message.type`.
 pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] {
     match attribute {
@@ -317,6 +326,7 @@ pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] 
         Some("DELAY") => &[message_type::DELAY],
         Some("TRANSACTION") => &[message_type::TRANSACTION],
         Some("PRIORITY") => &[message_type::PRIORITY],
+        Some(lite::MESSAGE_TYPE) => &[message_type::LITE],
         Some("MIXED") => &[
             message_type::NORMAL,
             message_type::FIFO,
@@ -368,6 +378,10 @@ impl From<RequestError> for Status {
                 code::ILLEGAL_DELIVERY_TIME
             }
             response_code::MESSAGE_ILLEGAL | response_code::INVALID_PARAMETER => code::BAD_REQUEST,
+            response_code::LMQ_QUOTA_EXCEEDED => code::LITE_TOPIC_QUOTA_EXCEEDED,
+            response_code::LITE_SUBSCRIPTION_QUOTA_EXCEEDED => {
+                code::LITE_SUBSCRIPTION_QUOTA_EXCEEDED
+            }
             response_code::NO_PERMISSION => code::FORBIDDEN,
             response_code::TOPIC_NOT_EXIST => code::TOPIC_NOT_FOUND,
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST => code::CONSUMER_GROUP_NOT_FOUND,

@@ -326,6 +326,9 @@ pub(super) fn check_message(
 ) -> Result<ValidatedGrpcMessage, Status> {
     let max_body = usize::try_from(config.max_message_size).unwrap_or(0);
     let mut sent = messages::validate_message(topic.name(), message, max_body, properties)?;
+    if let Some(name) = &sent.lite_topic {
+        messages::check_lite_topic(config, name)?;
+    }
     check_type(config, topic, sent.kind)?;
     if sent.born_timestamp == 0 {
         sent.born_timestamp = broker.node.clock.now_ms();

@@ -21,7 +21,10 @@ use broker_core::quota::ConnectionQuotaSlots;
 use config::broker::BrokerConfig;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::message::{batch_messages, find_property, push_property, set_property};
+use protocol::lite::{self, InvalidLiteTopicName};
+use protocol::message::{
+    batch_messages, find_property, push_property, remove_property, set_property,
+};
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
@@ -279,8 +282,8 @@ impl<'a> MessageAppender<'a> {
             None
         };
 
-        if seen.multi_dispatch && !dead {
-            self.check_light_queues(sent, properties)?;
+        if (seen.multi_dispatch || topic.is_lite) && !dead {
+            seen = self.choose_light_queues(sent, &topic, properties)?;
         }
 
         // Changes that few messages need. Properties are removed before others are added.
@@ -390,6 +393,36 @@ impl<'a> MessageAppender<'a> {
         Ok(self.stored(topic, queue_id, seen.no_wait, appended, ticket))
     }
 
+    /// Decides which light queues a message enters, and returns what its properties have then. Only
+    /// the broker names the queue of a lite topic: a consumed message that is sent on must not
+    /// enter its lite topic again.
+    #[inline(never)]
+    fn choose_light_queues(
+        &self,
+        sent: &Authorized<ProducerSendRequest<'_>>,
+        topic: &Topic,
+        properties: &mut Vec<u8>,
+    ) -> Result<ScannedMessageProperties, RequestError> {
+        let is_lite_queue = |name: &str| name.starts_with(lite::QUEUE_PREFIX);
+        if topic.is_lite || light_queues(plain_text(properties)?).any(is_lite_queue) {
+            remove_property(properties, lite::QUEUES_PROPERTY);
+        } else {
+            self.check_light_queues(sent, properties)?;
+        }
+        let name = find_property(properties, lite::LITE_TOPIC_PROPERTY);
+        if let Some(name) = name.filter(|name| topic.is_lite && !name.is_empty()) {
+            let name = plain_text(name)?;
+            validate_lite_topic(self.config, name).map_err(|error| {
+                RequestError::new(response_code::MESSAGE_ILLEGAL, error.to_string())
+            })?;
+            let queue = lite::queue_name(topic.name(), name);
+            // The store looks for it only in the first place.
+            let first = [lite::QUEUES_PROPERTY, "\u{1}", &queue, "\u{2}"].concat();
+            properties.splice(..0, first.into_bytes());
+        }
+        Ok(scan(properties))
+    }
+
     /// Each light queue that a message enters needs the permission of a send to it. A retry enters
     /// none.
     #[cold]
@@ -483,9 +516,6 @@ impl<'a> MessageAppender<'a> {
             } else if inner.body.is_empty() {
                 return Err(illegal("a message of the batch has no body".to_owned()));
             }
-            if seen.multi_dispatch {
-                self.check_light_queues(sent, inner.properties)?;
-            }
             // A message with TIMER_OUT_MS has waited already.
             if seen.delay > 0
                 || seen.timer && find_property(inner.properties, TIMER_OUT_MS).is_none()
@@ -516,6 +546,11 @@ impl<'a> MessageAppender<'a> {
                     return Err(self.illegal());
                 }
                 inherit(all, inner.properties, &inherited);
+            }
+            if seen.multi_dispatch || topic.is_lite {
+                let mut own = all.split_off(start);
+                seen = self.choose_light_queues(sent, &topic, &mut own)?;
+                all.append(&mut own);
             }
             all.extend_from_slice(&self.broker.node.added_properties());
             if all.len() - start > MAX_PROPERTIES_BYTES {
@@ -615,6 +650,9 @@ impl<'a> MessageAppender<'a> {
             return Ok(ResolvedTopic::Known(topic));
         }
         if let Some(topic) = self.broker.metadata.topics.light_queue(name) {
+            if !topic.may_be_sent_to {
+                return Err(no_sends());
+            }
             return Ok(ResolvedTopic::Made(topic));
         }
         topic::validate_name(name).map_err(RequestError::system_error)?;
@@ -757,6 +795,9 @@ impl<'a> MessageAppender<'a> {
             PutError::MessageTooLarge { .. }
             | PutError::TopicTooLong(_)
             | PutError::PropertiesTooLong(_) => self.illegal(),
+            PutError::TooManyLightQueues(_) if self.config.enable_lmq_quota => {
+                RequestError::new(response_code::LMQ_QUOTA_EXCEEDED, error.to_string())
+            }
             PutError::TooManyLightQueues(_) | PutError::WrongPosition { .. } => {
                 RequestError::system_error(error.to_string())
             }
@@ -775,6 +816,15 @@ pub(crate) async fn wait_for_new_topic(broker: &BrokerState, topic: &Topic) -> O
     let end = broker.wait_for_metadata(since).await.unwrap_or(Some(0))?;
     topic.set_registered();
     Some(end)
+}
+
+/// Checks the name of a lite topic against `maxLiteTopicSize`.
+pub(crate) fn validate_lite_topic(
+    config: &BrokerConfig,
+    name: &str,
+) -> Result<(), InvalidLiteTopicName> {
+    let max_bytes = usize::try_from(config.max_lite_topic_size).unwrap_or(0);
+    lite::validate_name(name, max_bytes)
 }
 
 pub(super) fn busy() -> RequestError {

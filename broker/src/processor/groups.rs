@@ -11,6 +11,7 @@ use protocol::body::{
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
+use super::attributes;
 use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
 };
@@ -20,23 +21,19 @@ use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
 use crate::messaging::subscription::READ_FORBIDDEN_BIT;
 
-/// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`, and
-/// brokers of 5.3 know no attribute of groups. A group keeps those that it has from a newer broker
+/// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`
 /// (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
 fn checked(
     broker: &Arc<BrokerState>,
     mut config: SubscriptionGroupConfig,
 ) -> Result<SubscriptionGroupConfig, RequestError> {
     validate_group(&config.group_name).map_err(invalid)?;
-    if let Some(change) = config.attributes.keys().next() {
-        let key = change.trim_start_matches(['+', '-']);
-        return Err(RequestError::system_error(format!(
-            "unsupported key: {key}"
-        )));
-    }
-    if let Some(current) = broker.metadata.groups.find(&config.group_name) {
-        config.attributes.clone_from(&current.attributes);
-    } else if Authorizer::of(broker).is_some() {
+    let current = broker.metadata.groups.find(&config.group_name);
+    let known = current.as_ref().map(|group| group.attributes.clone());
+    let changes = attributes::changes(&config.attributes);
+    config.attributes = attributes::alter(attributes::of_groups, known, &changes)
+        .map_err(RequestError::system_error)?;
+    if current.is_none() && Authorizer::of(broker).is_some() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", config.group_name);
         if broker
             .metadata

@@ -4,6 +4,7 @@
 mod access;
 mod accounts;
 mod assignment;
+mod attributes;
 pub(crate) mod client_manage;
 mod cold_data;
 mod config;

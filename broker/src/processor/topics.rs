@@ -13,6 +13,7 @@ use protocol::quota::Quota;
 use protocol::static_topic::TopicQueueMappingDetail;
 use protocol::{RemotingCommand, response_code};
 
+use super::attributes;
 use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
@@ -86,8 +87,12 @@ fn create_or_change(
         topic_sys_flag: request.number_or("topicSysFlag", 0),
         order: request.flag("order"),
         mapping_detail: mapping.or_else(|| mapping_of(broker, name)),
-        attributes: attributes::alter(known, request.text_or_blank("attributes"))
-            .map_err(RequestError::system_error)?,
+        attributes: attributes::alter(
+            attributes::of_topics,
+            known,
+            request.text_or_blank("attributes"),
+        )
+        .map_err(RequestError::system_error)?,
     };
     validate_config(&config).map_err(invalid)?;
     check_quota(broker, request, name, Some(&config))?;
@@ -109,8 +114,12 @@ pub(crate) fn update_and_create_topic_list(
             .topics
             .get(&config.topic_name)
             .map(|topic| topic.config.attributes.clone());
-        config.attributes = attributes::alter(known, &attributes::changes(&config.attributes))
-            .map_err(RequestError::system_error)?;
+        config.attributes = attributes::alter(
+            attributes::of_topics,
+            known,
+            &attributes::changes(&config.attributes),
+        )
+        .map_err(RequestError::system_error)?;
         config.mapping_detail = mapping_of(broker, &config.topic_name);
         validate_config(config).map_err(invalid)?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
@@ -323,183 +332,4 @@ pub(crate) fn get_topic_stats_info(
         topic_put_tps: Some(broker.node.stats.topic_tps(name)),
     };
     ok_keyed(request, &table)
-}
-
-/// Topic attributes in the form that 5.x tools send: `+key=value` sets, `-key` removes, separated
-/// by commas.
-mod attributes {
-    use std::collections::BTreeMap;
-    use std::num::NonZeroU64;
-
-    use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
-
-    type AttributeMap = BTreeMap<String, String>;
-
-    struct TopicAttributeSpec {
-        name: &'static str,
-        is_changeable: bool,
-        check: fn(&str) -> Result<(), String>,
-    }
-
-    /// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in
-    /// upstream's order.
-    const TOPIC_ATTRIBUTES: [TopicAttributeSpec; 4] = [
-        TopicAttributeSpec {
-            name: "queue.type",
-            is_changeable: false,
-            check: |value| one_of(value, &["BatchCQ", "SimpleCQ"]),
-        },
-        TopicAttributeSpec {
-            name: "cleanup.policy",
-            is_changeable: false,
-            check: |value| one_of(value, &["COMPACTION", "DELETE"]),
-        },
-        TopicAttributeSpec {
-            name: "message.type",
-            is_changeable: true,
-            check: |value| match value {
-                // Of 5.4 and newer. The text of the error is that of 5.3.
-                "PRIORITY" => Ok(()),
-                _ => one_of(
-                    value,
-                    &[
-                        "UNSPECIFIED",
-                        "TRANSACTION",
-                        "FIFO",
-                        "MIXED",
-                        "DELAY",
-                        "NORMAL",
-                    ],
-                ),
-            },
-        },
-        TopicAttributeSpec {
-            name: "reserve.time",
-            is_changeable: true,
-            check: |value| match value.parse::<i64>() {
-                Ok(value) if value >= -1 => Ok(()),
-                Ok(value) => Err(format!("{value} is not in range(-1, {})", i64::MAX)),
-                Err(_) => Err(format!("For input string: \"{value}\"")),
-            },
-        },
-    ];
-
-    /// Our own attributes, one for each [`QuotaKind`].
-    const QUOTA_ATTRIBUTE: TopicAttributeSpec = TopicAttributeSpec {
-        name: ATTRIBUTE_PREFIX,
-        is_changeable: true,
-        check: |value| match value.parse::<NonZeroU64>() {
-            Ok(_) => Ok(()),
-            Err(_) => Err(format!("a quota is a positive number, not \"{value}\"")),
-        },
-    };
-
-    fn one_of(value: &str, allowed: &[&str]) -> Result<(), String> {
-        if allowed.contains(&value) {
-            Ok(())
-        } else {
-            Err(format!("value is not in set: [{}]", allowed.join(", ")))
-        }
-    }
-
-    /// The changes of request 18, which has them as a map, in the form of a single topic's request.
-    pub(super) fn changes(map: &AttributeMap) -> String {
-        let change = |(key, value): (&String, &String)| {
-            if key.starts_with('-') {
-                key.clone()
-            } else {
-                format!("{key}={value}")
-            }
-        };
-        map.iter().map(change).collect::<Vec<_>>().join(",")
-    }
-
-    /// Applies a change to the attributes (upstream `AttributeUtil.alterCurrentAttributes`).
-    /// `current` is `None` for a new topic. An empty change alters nothing.
-    pub(super) fn alter(
-        current: Option<AttributeMap>,
-        change: &str,
-    ) -> Result<AttributeMap, String> {
-        let is_new = current.is_none();
-        let mut result = current.unwrap_or_default();
-        for part in change
-            .split(',')
-            .map(str::trim)
-            .filter(|part| !part.is_empty())
-        {
-            if let Some(pair) = part.strip_prefix('+') {
-                let (key, value) = pair
-                    .split_once('=')
-                    .ok_or_else(|| format!("kv string format wrong: {part}"))?;
-                let attribute = known(key)?;
-                if !is_new && !attribute.is_changeable {
-                    return Err(format!(
-                        "attempt to update an unchangeable attribute. key: {key}"
-                    ));
-                }
-                (attribute.check)(value)?;
-                result.insert(key.to_owned(), value.to_owned());
-            } else if let Some(key) = part.strip_prefix('-') {
-                if is_new {
-                    return Err(format!(
-                        "only add attribute is supported while creating topic. key: {key}"
-                    ));
-                }
-                if !known(key)?.is_changeable {
-                    return Err(format!(
-                        "attempt to update an unchangeable attribute. key: {key}"
-                    ));
-                }
-                if result.remove(key).is_none() {
-                    return Err(format!("attempt to delete a nonexistent key: {key}"));
-                }
-            } else {
-                return Err(format!("add/alter attribute format is wrong: {part}"));
-            }
-        }
-        Ok(result)
-    }
-
-    fn known(key: &str) -> Result<&'static TopicAttributeSpec, String> {
-        TOPIC_ATTRIBUTES
-            .iter()
-            .find(|attribute| attribute.name == key)
-            .or_else(|| QuotaKind::of_attribute(key).map(|_| &QUOTA_ATTRIBUTE))
-            .ok_or_else(|| format!("unsupported key: {key}"))
-    }
-
-    #[cfg(test)]
-    mod tests {
-        use super::*;
-
-        #[test]
-        fn attributes_are_added_altered_and_removed_within_their_rules() {
-            let fifo = alter(None, "+message.type=FIFO, +queue.type=SimpleCQ").unwrap();
-            assert_eq!(fifo.len(), 2);
-            assert_eq!(
-                alter(Some(fifo.clone()), "+message.type=DELAY").unwrap()["message.type"],
-                "DELAY"
-            );
-            assert_eq!(alter(Some(fifo.clone()), "-message.type").unwrap().len(), 1);
-            assert_eq!(alter(Some(fifo.clone()), "").unwrap(), fifo);
-            assert!(alter(None, "+message.type=PRIORITY").is_ok());
-            assert_eq!(
-                alter(None, "+message.type=WRONG").unwrap_err(),
-                "value is not in set: [UNSPECIFIED, TRANSACTION, FIFO, MIXED, DELAY, NORMAL]"
-            );
-            for wrong in [
-                "-message.type",
-                "+nonsense=1",
-                "+quota.nonsense=1",
-                "+quota.connections=0",
-                "message.type=FIFO",
-                "+message.type",
-            ] {
-                assert!(alter(None, wrong).is_err(), "{wrong}");
-            }
-            for wrong in ["+queue.type=BatchCQ", "-queue.type", "-reserve.time"] {
-                assert!(alter(Some(fifo.clone()), wrong).is_err(), "{wrong}");
-            }
-        }
-    }
 }

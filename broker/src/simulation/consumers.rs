@@ -274,6 +274,7 @@ impl History {
             queue_id: handle.queue.id,
             extra_info: handle.to_string(),
             offset: handle.offset,
+            lite_topic: None,
         };
         let request = RemotingCommand::request(request_code::ACK_MESSAGE).with_header(&header);
         let acknowledged = Event::Acknowledged(group, message.number);

@@ -145,9 +145,6 @@ pub(crate) fn light_arrivals(
     config: &StoreConfig,
     own: &MessageArrival,
 ) -> Result<Vec<MessageArrival>, StoreError> {
-    if !config.light_queues {
-        return Ok(Vec::new());
-    }
     let in_queue = |(name, queue_offset): (String, i64)| {
         Ok(MessageArrival {
             queue: queues.get(&name, 0)?,
@@ -156,7 +153,11 @@ pub(crate) fn light_arrivals(
             ..own.clone()
         })
     };
-    lmq::lmq_offsets(record).into_iter().map(in_queue).collect()
+    lmq::lmq_offsets(record)
+        .into_iter()
+        .filter(|(name, _)| config.light_queues || name.starts_with(lmq::LITE_QUEUE_PREFIX))
+        .map(in_queue)
+        .collect()
 }
 
 pub(crate) fn unit(arrival: &MessageArrival) -> CqUnit {

@@ -190,6 +190,13 @@ keys! {
     AtStart "enableLmq" enable_lmq: bool = false, "serve light queues (`%LMQ%…`), which rocketmq-mqtt needs; set enableMultiDispatch, too, and both on every broker of the group";
     AtStart "enableMultiDispatch" enable_multi_dispatch: bool = false, "put messages into the light queues that they name; see enableLmq";
     AtStart "maxLmqConsumeQueueNum" max_lmq_consume_queue_num: i32 = 20_000 => 0..=MAX_I32, "most light queues; a message that names a further one is refused";
+    AtStart "enableLmqQuota" enable_lmq_quota: bool = false, "maxLmqConsumeQueueNum also limits lite topics";
+    Dynamic "exportLightQueues" export_light_queues: bool = false, "write light queues and all their offsets in Apache's format when the broker stops, for a move back (RocketCluster's own key)";
+    Dynamic "maxLiteTopicSize" max_lite_topic_size: i32 = 64 => 1..=120, "longest name of a lite topic in bytes";
+    Dynamic "maxLiteSubscriptionCount" max_lite_subscription_count: i64 = 100_000 => 0..=MAX_I32, "most subscriptions to lite topics, of all clients together";
+    Dynamic "liteSubscriptionCheckTimeoutMills" lite_subscription_check_timeout_mills: i64 = 180_000 => 1..=i64::MAX, "ms without a request after which a client loses its subscriptions to lite topics";
+    Dynamic "minLiteTTl" min_lite_ttl: i64 = 900_000 => 0..=i64::MAX, "least ms for which a lite topic stays after its last message, whatever `lite.topic.expiration` says";
+    Dynamic "liteTtlCheckInterval" lite_ttl_check_interval: i64 = 120_000 => 1..=i64::MAX, "ms between two searches for lite topics that have expired";
     Dynamic "defaultMessageRequestMode" default_message_request_mode: String = "PULL".to_owned(), "how a group consumes whose 5.x clients let the broker assign queues: PULL or POP; `mqadmin setConsumeMode` decides it for a single group and topic";
     Dynamic "defaultPopShareQueueNum" default_pop_share_queue_num: i32 = -1 => -1..=MAX_I32, "with POP: each consumer also gets the queues of this many others; -1 or 0: every consumer gets all queues";
     Dynamic "serverLoadBalancerEnable" server_load_balancer_enable: bool = true, "divide the queues among the consumers that ask the broker for them; false: each gets all queues";
@@ -685,6 +692,14 @@ pub const NOT_APPLICABLE: &[(&str, &str)] = &[
     ),
     ("metricsExporterType", "see httpPort"),
     ("metricsPromExporterPort", "see httpPort"),
+    (
+        "maxLiteRenewNumPerChannel",
+        "leases are renewed for as many messages as a client takes",
+    ),
+    (
+        "maxSyncLiteSubscriptionRate",
+        "changes of subscriptions wait for a thread, and are refused if too many wait",
+    ),
     ("popPollingSize", "1024 consumers of a group may wait"),
     (
         "reviveQueueNum",

@@ -378,6 +378,37 @@ headers! {
         order_count_info: Option<String>,
     }
 
+    /// Header of POP_LITE_MESSAGE (200070). The response has a [`PopMessageResponseHeader`], whose
+    /// `order_count_info` has one entry for each message.
+    PopLiteMessageRequestHeader {
+        /// The client whose subscriptions count.
+        client_id: String,
+        /// Name of the consumer group, including any namespace.
+        consumer_group: String,
+        /// The parent of the lite topics.
+        topic: String,
+        /// Upper limit for the number of messages returned.
+        max_msg_num: i32,
+        /// How long popped messages stay hidden, in milliseconds.
+        invisible_time: i64,
+        /// How long the broker may hold the request, in milliseconds.
+        poll_time: i64,
+        /// When the client made the request, in milliseconds since the epoch.
+        born_time: i64,
+        /// A client repeats it if it got no response, and gets the same messages.
+        attempt_id: Option<String>,
+    }
+
+    /// Header of NOTIFY_UNSUBSCRIBE_LITE (200073), which a broker sends.
+    NotifyUnsubscribeLiteRequestHeader {
+        /// The lite topic that another client has taken over.
+        lite_topic: String,
+        /// Name of the consumer group, including any namespace.
+        consumer_group: String,
+        /// The client that has lost it.
+        client_id: String,
+    }
+
     /// Header of PEEK_MESSAGE (200052).
     PeekMessageRequestHeader {
         /// Name of the consumer group, including any namespace.
@@ -402,6 +433,8 @@ headers! {
         extra_info: String,
         /// Position in the queue, counted in messages.
         offset: i64,
+        /// Set for a message of a lite topic; `offset` is its position there.
+        lite_topic: Option<String>,
     }
 
     /// Header of CHANGE_MESSAGE_INVISIBLETIME (200053).
@@ -418,6 +451,10 @@ headers! {
         offset: i64,
         /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
+        /// Set for a message of a lite topic; `offset` is its position there.
+        lite_topic: Option<String>,
+        /// Whether the next delivery counts as the same attempt.
+        suspend: Option<bool>,
     }
 
     /// Ext fields of the response to a [`ChangeInvisibleTimeRequestHeader`].

@@ -24,6 +24,7 @@ pub mod header;
 mod header_view;
 pub mod json;
 pub mod language;
+pub mod lite;
 pub mod message;
 pub mod pull;
 pub mod quota;

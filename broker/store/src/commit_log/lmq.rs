@@ -15,6 +15,10 @@ use crate::commit_log::record::{MAX_TOPIC, SCHEDULE_TOPIC, StoredRecord};
 
 /// Begin of the names of light queues. Each is queue 0 of a topic with this name.
 pub const LIGHT_QUEUE_PREFIX: &str = "%LMQ%";
+/// Begin of the names of those that belong to lite topics, which need no key of the configuration.
+pub(crate) const LITE_QUEUE_PREFIX: &str = "%LMQ%$";
+/// Begin of the properties of a message for a lite topic. So other messages need not be searched.
+pub(crate) const LITE_PROPERTIES_PREFIX: &[u8] = b"INNER_MULTI_DISPATCH\x01%LMQ%$";
 pub(crate) const NAMES: &str = "INNER_MULTI_DISPATCH";
 pub(crate) const OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
 /// Between two names, and between two offsets.

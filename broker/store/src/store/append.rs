@@ -1,6 +1,7 @@
 //! Appending: assigns offsets, encodes records and copies them into the ring, under one short lock.
 
 use super::*;
+use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 
 /// In a Raft log, this part of the ring is reserved for entries without messages, so that the group
 /// can work even if the disk is full.
@@ -144,7 +145,8 @@ impl MessageStore {
                     limit,
                 });
             }
-            if self.config.light_queues && record.in_queue {
+            let is_lite = || message.properties.starts_with(LITE_PROPERTIES_PREFIX);
+            if (self.config.light_queues || is_lite()) && record.in_queue {
                 record.light = LmqDispatch::from_properties(
                     &self.queues,
                     self.config.max_light_queues,
@@ -210,10 +212,8 @@ impl MessageStore {
 
         let mut guard = self.append.lock();
         let state = &mut *guard;
-        if self.config.light_queues {
-            for record in &mut *encoded {
-                record.place_in_light_queues()?;
-            }
+        for record in encoded.iter_mut().filter(|record| record.light.is_some()) {
+            record.place_in_light_queues()?;
         }
         let total: u64 = prefix_len as u64 + encoded.iter().map(|e| e.size as u64).sum::<u64>();
         if prefix_len > 0 && total + END_FILE_MIN_BLANK > self.log.size() {

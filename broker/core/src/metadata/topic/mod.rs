@@ -20,6 +20,7 @@ use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
 use protocol::constants::{
     AUTO_CREATE_TOPIC_KEY_TOPIC, DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX,
 };
+use protocol::lite;
 use protocol::quota::Quota;
 use store::{Clock, ConsumeQueue, MessageStore};
 
@@ -127,6 +128,8 @@ pub struct Topic {
     pub may_be_sent_to: bool,
     /// Whether the newest message of each key stays (`cleanup.policy=COMPACTION`).
     pub is_compacted: bool,
+    /// Whether it is the parent of lite topics (`message.type=LITE`).
+    pub is_lite: bool,
     /// Enforces the quota in the attributes, if there is one.
     pub quota: Option<Arc<QuotaLimiter>>,
     /// Whether the name servers know the topic. Until then, responses to its sends are delayed for
@@ -163,6 +166,7 @@ impl Topic {
             quota: QuotaLimiter::new(QuotaScope::Topic, quota, used),
             may_be_sent_to: may_be_sent_to(&config.topic_name),
             is_compacted: is_compacted(&config),
+            is_lite: lite::is_parent(&config.attributes),
             announced: AtomicBool::new(before.is_some_and(Self::is_registered)),
             config,
             touched,
@@ -844,7 +848,9 @@ pub fn needs_settings(topic: &str) -> bool {
 
 /// Whether clients may send to the topic.
 pub fn may_be_sent_to(topic: &str) -> bool {
-    !NOT_ALLOWED_TO_SEND.contains(&topic) && !topic.starts_with(REVIVE_TOPIC_PREFIX)
+    !NOT_ALLOWED_TO_SEND.contains(&topic)
+        && !topic.starts_with(REVIVE_TOPIC_PREFIX)
+        && !topic.starts_with(lite::QUEUE_PREFIX)
 }
 
 /// Checks the characters and the length of a topic's name. The error is a sentence.
@@ -909,7 +915,6 @@ pub fn check_attributes(config: &TopicConfig) -> Result<(), String> {
     }
     let reason = |key: &str, value: &str| match (key, value.to_ascii_uppercase().as_str()) {
         ("queue.type", "BATCHCQ") => Some("keep batch consume queues"),
-        ("message.type", "LITE") => Some("keep lite topics"),
         _ => None,
     };
     for (key, value) in &config.attributes {
@@ -999,14 +1004,13 @@ mod tests {
             ("queue.type", "SimpleCQ"),
             ("message.type", "TRANSACTION"),
             ("message.type", "DELAY"),
+            ("message.type", "LITE"),
         ] {
             assert_eq!(validate_config(&topic(served)), Ok(()), "{served:?}");
         }
-        for refused in [("queue.type", "BatchCQ"), ("message.type", "LITE")] {
-            let sentence = validate_config(&topic(refused)).unwrap_err();
-            let begin = format!("topic state has {}={}", refused.0, refused.1);
-            assert!(sentence.starts_with(&begin), "{sentence}");
-        }
+        let sentence = validate_config(&topic(("queue.type", "BatchCQ"))).unwrap_err();
+        let begin = "topic state has queue.type=BatchCQ";
+        assert!(sentence.starts_with(begin), "{sentence}");
     }
 
     #[test]

@@ -1,0 +1,232 @@
+//! Attributes of topics and consumer groups, and their changes in the form that 5.x tools send:
+//! `+key=value` sets, `-key` removes.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
+use broker_core::metadata::topic::validate_name;
+use protocol::lite;
+use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
+
+type AttributeMap = BTreeMap<String, String>;
+
+pub(super) struct AttributeSpec {
+    name: &'static str,
+    is_changeable: bool,
+    check: fn(&str) -> Result<(), String>,
+}
+
+impl AttributeSpec {
+    const fn changeable(name: &'static str, check: fn(&str) -> Result<(), String>) -> Self {
+        Self {
+            name,
+            is_changeable: true,
+            check,
+        }
+    }
+}
+
+/// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in upstream's
+/// order.
+const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
+    AttributeSpec {
+        name: "queue.type",
+        is_changeable: false,
+        check: |value| one_of(value, &["BatchCQ", "SimpleCQ"]),
+    },
+    AttributeSpec {
+        name: "cleanup.policy",
+        is_changeable: false,
+        check: |value| one_of(value, &["COMPACTION", "DELETE"]),
+    },
+    AttributeSpec::changeable("message.type", |value| match value {
+        // Of 5.4 and newer. The text of the error is that of 5.3.
+        "PRIORITY" | lite::MESSAGE_TYPE => Ok(()),
+        _ => one_of(
+            value,
+            &[
+                "UNSPECIFIED",
+                "TRANSACTION",
+                "FIFO",
+                "MIXED",
+                "DELAY",
+                "NORMAL",
+            ],
+        ),
+    }),
+    AttributeSpec::changeable("reserve.time", |value| in_range(value, -1, i64::MAX)),
+    AttributeSpec::changeable(lite::EXPIRATION, |value| {
+        in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
+    }),
+];
+
+/// Our own attributes of topics, one for each [`QuotaKind`].
+const QUOTA_ATTRIBUTE: AttributeSpec = AttributeSpec::changeable(ATTRIBUTE_PREFIX, |value| {
+    match value.parse::<NonZeroU64>() {
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!("a quota is a positive number, not \"{value}\"")),
+    }
+});
+
+/// The attributes of upstream `SubscriptionGroupAttributes`.
+const GROUP_ATTRIBUTES: &[AttributeSpec] = &[
+    AttributeSpec::changeable("priority.factor", |value| in_range(value, 0, 100)),
+    AttributeSpec::changeable(lite::BIND_TOPIC, validate_name),
+    AttributeSpec::changeable(lite::SUB_MODEL, |value| {
+        one_of(value, &[lite::SHARED, lite::EXCLUSIVE])
+    }),
+    AttributeSpec::changeable(lite::CLIENT_QUOTA, |value| in_range(value, -1, i64::MAX)),
+    AttributeSpec::changeable(lite::CLIENT_MAX_EVENT_COUNT, |value| {
+        in_range(value, 10, i64::MAX)
+    }),
+    AttributeSpec::changeable(lite::RESET_OFFSET_EXCLUSIVE, boolean),
+    AttributeSpec::changeable(lite::RESET_OFFSET_UNSUBSCRIBE, boolean),
+    AttributeSpec::changeable(lite::WILDCARD, |_| Ok(())),
+];
+
+pub(super) fn of_topics(key: &str) -> Option<&'static AttributeSpec> {
+    let known = TOPIC_ATTRIBUTES.iter().find(|spec| spec.name == key);
+    known.or_else(|| QuotaKind::of_attribute(key).map(|_| &QUOTA_ATTRIBUTE))
+}
+
+pub(super) fn of_groups(key: &str) -> Option<&'static AttributeSpec> {
+    GROUP_ATTRIBUTES.iter().find(|spec| spec.name == key)
+}
+
+fn one_of(value: &str, allowed: &[&str]) -> Result<(), String> {
+    if allowed.contains(&value) {
+        Ok(())
+    } else {
+        Err(format!("value is not in set: [{}]", allowed.join(", ")))
+    }
+}
+
+fn boolean(value: &str) -> Result<(), String> {
+    one_of(&value.to_ascii_lowercase(), &["true", "false"])
+}
+
+fn in_range(value: &str, min: i64, max: i64) -> Result<(), String> {
+    match value.parse::<i64>() {
+        Ok(value) if (min..=max).contains(&value) => Ok(()),
+        Ok(value) => Err(format!("{value} is not in range({min}, {max})")),
+        Err(_) => Err(format!("For input string: \"{value}\"")),
+    }
+}
+
+/// Changes that a request has as a map, in the form of a single topic's request.
+pub(super) fn changes(map: &AttributeMap) -> String {
+    let change = |(key, value): (&String, &String)| {
+        if key.starts_with('-') {
+            key.clone()
+        } else {
+            format!("{key}={value}")
+        }
+    };
+    map.iter().map(change).collect::<Vec<_>>().join(",")
+}
+
+/// Applies changes, which commas separate (upstream `AttributeUtil.alterCurrentAttributes`).
+/// `current` is `None` for a new topic or group. An empty change alters nothing.
+pub(super) fn alter(
+    find: fn(&str) -> Option<&'static AttributeSpec>,
+    current: Option<AttributeMap>,
+    change: &str,
+) -> Result<AttributeMap, String> {
+    let known = |key: &str| find(key).ok_or_else(|| format!("unsupported key: {key}"));
+    let unchangeable =
+        |key: &str| format!("attempt to update an unchangeable attribute. key: {key}");
+    let is_new = current.is_none();
+    let mut result = current.unwrap_or_default();
+    for part in change
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
+    {
+        if let Some(pair) = part.strip_prefix('+') {
+            let (key, value) = pair
+                .split_once('=')
+                .ok_or_else(|| format!("kv string format wrong: {part}"))?;
+            let attribute = known(key)?;
+            if !is_new && !attribute.is_changeable {
+                return Err(unchangeable(key));
+            }
+            (attribute.check)(value)?;
+            result.insert(key.to_owned(), value.to_owned());
+        } else if let Some(key) = part.strip_prefix('-') {
+            let attribute = known(key)?;
+            if is_new {
+                return Err(format!(
+                    "only add attribute is supported while creating topic. key: {key}"
+                ));
+            }
+            if !attribute.is_changeable {
+                return Err(unchangeable(key));
+            }
+            if result.remove(key).is_none() {
+                return Err(format!("attempt to delete a nonexistent key: {key}"));
+            }
+        } else {
+            return Err(format!("add/alter attribute format is wrong: {part}"));
+        }
+    }
+    Ok(result)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attributes_are_added_altered_and_removed_within_their_rules() {
+        let alter = |current, change: &str| alter(of_topics, current, change);
+        let fifo = alter(None, "+message.type=FIFO, +queue.type=SimpleCQ").unwrap();
+        assert_eq!(fifo.len(), 2);
+        assert_eq!(
+            alter(Some(fifo.clone()), "+message.type=DELAY").unwrap()["message.type"],
+            "DELAY"
+        );
+        assert_eq!(alter(Some(fifo.clone()), "-message.type").unwrap().len(), 1);
+        assert_eq!(alter(Some(fifo.clone()), "").unwrap(), fifo);
+        assert!(alter(None, "+message.type=PRIORITY").is_ok());
+        assert!(alter(None, "+message.type=LITE,+lite.topic.expiration=30").is_ok());
+        assert_eq!(
+            alter(None, "+message.type=WRONG").unwrap_err(),
+            "value is not in set: [UNSPECIFIED, TRANSACTION, FIFO, MIXED, DELAY, NORMAL]"
+        );
+        for wrong in [
+            "-message.type",
+            "+nonsense=1",
+            "+quota.nonsense=1",
+            "+quota.connections=0",
+            "+lite.topic.expiration=43201",
+            "+lite.bind.topic=T",
+            "message.type=FIFO",
+            "+message.type",
+        ] {
+            assert!(alter(None, wrong).is_err(), "{wrong}");
+        }
+        for wrong in ["+queue.type=BatchCQ", "-queue.type", "-reserve.time"] {
+            assert!(alter(Some(fifo.clone()), wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn groups_have_attributes_of_their_own() {
+        let change = "+lite.bind.topic=T,+lite.sub.model=Exclusive,+lite.sub.client.quota=-1";
+        let attributes = alter(of_groups, None, change).unwrap();
+        let read = lite::LiteGroupAttributes::of(&attributes).unwrap();
+        assert_eq!(
+            (read.parent, read.is_exclusive, read.client_quota),
+            ("T", true, usize::MAX)
+        );
+        for wrong in [
+            "+message.type=LITE",
+            "+lite.bind.topic=a$b",
+            "+lite.sub.model=exclusive",
+            "+lite.sub.reset.offset.exclusive=yes",
+            "+priority.factor=101",
+        ] {
+            assert!(alter(of_groups, None, wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Lite topics: small ordered channels below a parent topic. Their names, the attributes of parents
+//! and groups, and the changes of subscriptions.
+//!
+//! ```
+//! use protocol::lite::{parse_queue_name, queue_name};
+//!
+//! let queue = queue_name("chat", "session-1");
+//! assert_eq!(queue, "%LMQ%$chat$session-1");
+//! assert_eq!(parse_queue_name(&queue), Some(("chat", "session-1")));
+//! assert_eq!(parse_queue_name("%LMQ%chat"), None);
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::message::find_property;
+
+/// The property of a message with the name of its lite topic.
+pub const LITE_TOPIC_PROPERTY: &str = "__LITE_TOPIC";
+/// The property with the light queues of a message.
+pub const QUEUES_PROPERTY: &str = "INNER_MULTI_DISPATCH";
+/// The property with its offsets in them.
+pub const QUEUE_OFFSETS_PROPERTY: &str = "INNER_MULTI_QUEUE_OFFSET";
+/// Begin of the names of the light queues that belong to lite topics.
+pub const QUEUE_PREFIX: &str = "%LMQ%$";
+
+/// The `message.type` of a parent topic.
+pub const MESSAGE_TYPE: &str = "LITE";
+/// Attribute of a parent: minutes without a new message after which a lite topic is removed; -1 for
+/// never.
+pub const EXPIRATION: &str = "lite.topic.expiration";
+/// Highest value of [`EXPIRATION`]: 30 days.
+pub const MAX_EXPIRATION_MINUTES: i64 = 30 * 24 * 60;
+
+/// Attribute of a group: the parent whose lite topics it consumes.
+pub const BIND_TOPIC: &str = "lite.bind.topic";
+/// Attribute of a group: [`SHARED`] or [`EXCLUSIVE`].
+pub const SUB_MODEL: &str = "lite.sub.model";
+/// Several clients of the group may subscribe to a lite topic.
+pub const SHARED: &str = "Shared";
+/// The newest subscriber of a lite topic replaces the others of its group.
+pub const EXCLUSIVE: &str = "Exclusive";
+/// Attribute of a group: most subscriptions of one client; -1 for no limit.
+pub const CLIENT_QUOTA: &str = "lite.sub.client.quota";
+/// Attribute of a group that limits a queue of events in upstream's broker.
+pub const CLIENT_MAX_EVENT_COUNT: &str = "lite.sub.client.max.event.cnt";
+/// Attribute of a group: a lite topic begins again when a subscriber replaces another.
+pub const RESET_OFFSET_EXCLUSIVE: &str = "lite.sub.reset.offset.exclusive";
+/// Attribute of a group: a lite topic begins again when a client unsubscribes from it.
+pub const RESET_OFFSET_UNSUBSCRIBE: &str = "lite.sub.reset.offset.unsubscribe";
+/// Attribute of a group, with any value: it gets all lite topics without subscriptions.
+pub const WILDCARD: &str = "lite.sub.wildcard";
+/// Default of [`CLIENT_QUOTA`].
+pub const DEFAULT_CLIENT_QUOTA: usize = 2_000;
+
+/// The light queue of a lite topic (upstream `LiteUtil.toLmqName`).
+pub fn queue_name(parent: &str, lite_topic: &str) -> String {
+    [QUEUE_PREFIX, parent, "$", lite_topic].concat()
+}
+
+/// The parent and the lite topic of a light queue; `None` for any other name.
+pub fn parse_queue_name(queue: &str) -> Option<(&str, &str)> {
+    queue.strip_prefix(QUEUE_PREFIX)?.split_once('$')
+}
+
+/// The lite topic of a stored message with these properties, and its offset there.
+pub fn position(properties: &[u8]) -> Option<(&str, i64)> {
+    let text = |name| std::str::from_utf8(find_property(properties, name)?).ok();
+    let (_, lite_topic) = parse_queue_name(text(QUEUES_PROPERTY)?)?;
+    Some((lite_topic, text(QUEUE_OFFSETS_PROPERTY)?.parse().ok()?))
+}
+
+/// The name of a lite topic is not valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the name of a lite topic must have 1 to {max_bytes} letters, digits, - and _")]
+pub struct InvalidLiteTopicName {
+    max_bytes: usize,
+}
+
+/// Checks the name of a lite topic.
+///
+/// # Errors
+///
+/// If it is empty, longer than `max_bytes`, or has other characters than ASCII letters, digits, `-`
+/// and `_`.
+pub fn validate_name(name: &str, max_bytes: usize) -> Result<(), InvalidLiteTopicName> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    if (1..=max_bytes).contains(&name.len()) && name.bytes().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(InvalidLiteTopicName { max_bytes })
+    }
+}
+
+/// Whether a topic with these attributes is the parent of lite topics.
+pub fn is_parent(attributes: &BTreeMap<String, String>) -> bool {
+    let kind = attributes.get("message.type");
+    kind.is_some_and(|kind| kind == MESSAGE_TYPE)
+}
+
+/// [`EXPIRATION`] among the attributes of a parent; `None` if its lite topics never expire.
+pub fn expiration(attributes: &BTreeMap<String, String>) -> Option<Duration> {
+    let minutes: u32 = attributes.get(EXPIRATION)?.parse().ok()?;
+    (minutes > 0).then(|| Duration::from_mins(minutes.into()))
+}
+
+/// The attributes of a group that consumes lite topics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LiteGroupAttributes<'a> {
+    /// See [`BIND_TOPIC`].
+    pub parent: &'a str,
+    /// Whether [`SUB_MODEL`] is [`EXCLUSIVE`].
+    pub is_exclusive: bool,
+    /// See [`WILDCARD`].
+    pub is_wildcard: bool,
+    /// See [`CLIENT_QUOTA`]; `usize::MAX` for no limit.
+    pub client_quota: usize,
+    /// See [`RESET_OFFSET_EXCLUSIVE`].
+    pub resets_on_takeover: bool,
+    /// See [`RESET_OFFSET_UNSUBSCRIBE`].
+    pub resets_on_unsubscribe: bool,
+}
+
+impl<'a> LiteGroupAttributes<'a> {
+    /// Reads the attributes of a group; `None` if it is bound to no parent.
+    pub fn of(attributes: &'a BTreeMap<String, String>) -> Option<Self> {
+        let get = |name: &str| attributes.get(name).map(String::as_str);
+        let is_true = |name: &str| get(name).is_some_and(|text| text.eq_ignore_ascii_case("true"));
+        let parent = get(BIND_TOPIC).filter(|parent| !parent.is_empty())?;
+        let quota = get(CLIENT_QUOTA).and_then(|quota| quota.parse::<i64>().ok());
+        Some(Self {
+            parent,
+            is_exclusive: get(SUB_MODEL) == Some(EXCLUSIVE),
+            is_wildcard: get(WILDCARD).is_some(),
+            client_quota: quota.map_or(DEFAULT_CLIENT_QUOTA, |quota| {
+                usize::try_from(quota).unwrap_or(usize::MAX)
+            }),
+            resets_on_takeover: is_true(RESET_OFFSET_EXCLUSIVE),
+            resets_on_unsubscribe: is_true(RESET_OFFSET_UNSUBSCRIBE),
+        })
+    }
+}
+
+/// Body of LITE_SUBSCRIPTION_CTL (200071).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LiteSubscriptionCtlRequestBody {
+    /// The changes, which are carried out in this order.
+    pub subscription_set: Vec<LiteSubscriptionChange>,
+}
+
+/// A change of the subscriptions of one client (upstream `LiteSubscriptionDTO`).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LiteSubscriptionChange {
+    /// What happens to the lite topics.
+    pub action: LiteSubscriptionAction,
+    /// The client, which need not be the sender of the request.
+    pub client_id: String,
+    /// Its consumer group.
+    pub group: String,
+    /// The parent.
+    pub topic: String,
+    /// Names of lite topics.
+    pub lite_topic_set: BTreeSet<String>,
+    /// Where the group goes on, with [`LiteSubscriptionAction::PartialAdd`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset_option: Option<LiteOffsetOption>,
+}
+
+/// What a [`LiteSubscriptionChange`] does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum LiteSubscriptionAction {
+    /// Subscribes to the lite topics.
+    #[default]
+    PartialAdd,
+    /// Unsubscribes from them.
+    PartialRemove,
+    /// Replaces the client's subscriptions. Clients repeat this every 30 s.
+    CompleteAdd,
+    /// Forgets the client.
+    CompleteRemove,
+}
+
+/// Where a group goes on in a lite topic (upstream `OffsetOption`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiteOffsetOption {
+    /// The meaning of `value`.
+    #[serde(rename = "type")]
+    pub kind: LiteOffsetKind,
+    /// See [`LiteOffsetKind`].
+    #[serde(default)]
+    pub value: i64,
+}
+
+impl LiteOffsetOption {
+    /// The policy that keeps the group's offset.
+    pub const POLICY_LAST: i64 = 0;
+    /// The policy that begins at the first stored message.
+    pub const POLICY_MIN: i64 = 1;
+    /// The policy that begins behind the last message.
+    pub const POLICY_MAX: i64 = 2;
+}
+
+/// The meaning of [`LiteOffsetOption::value`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum LiteOffsetKind {
+    /// One of the policies, such as [`LiteOffsetOption::POLICY_MIN`].
+    Policy,
+    /// An offset in the lite topic.
+    Offset,
+    /// A number of messages before its end.
+    TailN,
+    /// A time in milliseconds since the epoch.
+    Timestamp,
+}
