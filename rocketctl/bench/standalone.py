@@ -77,13 +77,13 @@ STEPS = [
 ]
 
 
-def memory_mib(process):
-    lines = Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+def memory_mib(processes, field):
+    lines = [line for process in processes for line in Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()]
+    return sum(int(line.split()[1]) for line in lines if line.startswith(field)) / 1024
 
 
 def measure(commands, argument):
-    """Returns seconds and MiB."""
+    """Returns seconds, MiB, and MiB that no file backs."""
     with contextlib.ExitStack() as cleanup:
         home = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         log = cleanup.enter_context(open(home / "log", "w"))
@@ -101,7 +101,7 @@ def measure(commands, argument):
                     if waited > TIMEOUT_SECONDS or any(process.poll() is not None for process in processes):
                         sys.exit(f"{error}\n{(home / 'log').read_text()}")
                     time.sleep(max(0.001, waited / 200))
-        return time.monotonic() - began, sum(map(memory_mib, processes))
+        return time.monotonic() - began, memory_mib(processes, "Pss:"), memory_mib(processes, "Pss_Anon:")
 
 
 def main():
@@ -110,7 +110,8 @@ def main():
     program, runs, jars = Path(sys.argv[1]).resolve(), int(sys.argv[2]) if sys.argv[2:] else 3, apache_jars()
     pairs = [(measure(apache, jars), measure(ours, program)) for _ in range(runs)]
     print(f"| | Apache {VERSION} | Ours | Ratio | Bar |\n|---|---|---|---|---|")
-    for index, (name, digits, bar) in enumerate([("Start to first message, s", 3, TIME_BAR), ("Memory, MiB", 1, MEMORY_BAR)]):
+    rows = [("start to first message, s", 3, TIME_BAR), ("memory, MiB", 1, MEMORY_BAR), ("without pages of files, such as the program, MiB", 1, MEMORY_BAR)]
+    for index, (name, digits, bar) in enumerate(rows):
         medians = " | ".join(f"{statistics.median(pair[side][index] for pair in pairs):.{digits}f}" for side in (0, 1))
         ratios = sorted(theirs[index] / own[index] for theirs, own in pairs)
         ratio = statistics.median(ratios)

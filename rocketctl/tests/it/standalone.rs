@@ -111,6 +111,9 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
     let before = broker.connections();
     run(&f, &names, "send -t orders -m first");
     assert!(broker.connections() > before);
+    // So gRPC clients are told the address that they were given.
+    let config = run(&f, &names, "broker config -k useEndpointPortFromRequest");
+    assert!(config.contains("true"), "{config}");
     let saved = |file: &str| -> Value {
         let path = f.directory.path().join("data/store/config").join(file);
         serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
