@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use admin::{AdminClient, attribute_changes};
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use clap::Args;
 use namesrv::{NameServer, NamesrvConfig};
@@ -40,15 +40,15 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Args, Debug)]
 pub(crate) struct StandaloneArgs {
     /// Create this topic; may be repeated. TYPE is the kind of messages that gRPC clients send to
-    /// it: NORMAL (default), FIFO, DELAY, TRANSACTION, PRIORITY or MIXED
+    /// it: NORMAL (default), FIFO, DELAY, TRANSACTION, PRIORITY, LITE or MIXED
     #[arg(short = 't', long = "topic", value_name = "NAME[:TYPE]", value_delimiter = ',', value_parser = topic)]
     topics: Vec<TopicConfig>,
     /// Number of queues of these topics
     #[arg(short = 'q', long, default_value_t = 8)]
     queues: u16,
     /// Create this consumer group; may be repeated. With FIFO, its gRPC consumers get the messages
-    /// of a message group in order
-    #[arg(short = 'g', long = "group", value_name = "NAME[:FIFO]", value_delimiter = ',', value_parser = group)]
+    /// of a message group in order; with LITE=TOPIC, they read the lite topics of this topic
+    #[arg(short = 'g', long = "group", value_name = "NAME[:FIFO|:LITE=TOPIC]", value_delimiter = ',', value_parser = group)]
     groups: Vec<SubscriptionGroupConfig>,
     /// Where remoting clients of other hosts reach the broker (default: where their host has
     /// requested /readyz from the broker's port, or else the broker's own address)
@@ -73,21 +73,23 @@ fn topic(text: &str) -> Result<TopicConfig> {
     let (name, kind) = text.split_once(':').unwrap_or((text, "NORMAL"));
     crate::admin::topic::check_name(name)?;
     Ok(TopicConfig {
-        attributes: BTreeMap::from([("message.type".to_owned(), kind.to_uppercase())]),
+        attributes: BTreeMap::from([("message.type".to_owned(), kind.to_owned())]),
         ..TopicConfig::new(name, 0, PERM_READ | PERM_WRITE)
     })
 }
 
 fn group(text: &str) -> Result<SubscriptionGroupConfig> {
-    let (name, order) = text.split_once(':').unzip();
-    ensure!(
-        order.is_none_or(|order| order.eq_ignore_ascii_case("FIFO")),
-        "NAME or NAME:FIFO is expected"
-    );
-    Ok(SubscriptionGroupConfig {
-        consume_message_orderly: order.is_some(),
-        ..SubscriptionGroupConfig::new(name.unwrap_or(text))
-    })
+    let (name, kind) = text.split_once(':').unwrap_or((text, ""));
+    let mut group = SubscriptionGroupConfig::new(name);
+    if let Some(parent) = kind.strip_prefix("LITE=") {
+        let key = format!("+{}", protocol::lite::BIND_TOPIC);
+        group.attributes.insert(key, parent.to_owned());
+    } else if kind == "FIFO" {
+        group.consume_message_orderly = true;
+    } else if !kind.is_empty() {
+        bail!("NAME, NAME:FIFO or NAME:LITE=TOPIC is expected");
+    }
+    Ok(group)
 }
 
 fn endpoint(text: &str) -> Result<String> {

@@ -95,7 +95,7 @@ fn standalone(f: &LocalClusterFixture, ports: [u16; 4], options: &str) -> Server
 fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages() {
     let (f, runtime) = (LocalClusterFixture::new(), Runtime::new().unwrap());
     let ports = [(); 4].map(|()| free_port());
-    let options = "-t orders,payments:FIFO -q 2 -g billing:FIFO";
+    let options = "-t orders,payments:FIFO,chats:LITE -q 2 -g billing:FIFO -g agents:LITE=chats";
     let server = standalone(&f, ports, options);
     let [name_server, broker, _, console] = ports.map(|port| publish(&runtime, port));
     let (names, published) = (name_server.address().to_string(), broker.address().port());
@@ -126,11 +126,9 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
     });
     assert_eq!(server.stop(), Some(0));
     assert!(!f.directory.path().join("data/store/abort").exists());
-    let groups = saved("subscriptionGroup.json");
-    assert_eq!(
-        groups["subscriptionGroupTable"]["billing"]["consumeMessageOrderly"],
-        true
-    );
+    let groups = &saved("subscriptionGroup.json")["subscriptionGroupTable"];
+    assert_eq!(groups["agents"]["attributes"]["lite.bind.topic"], "chats");
+    assert_eq!(groups["billing"]["consumeMessageOrderly"], true);
 
     let server = standalone(&f, ports, options);
     server.await_line("RocketCluster is ready");
