@@ -627,6 +627,7 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[MessageArrival]) {
     }
     state.schedule.on_messages_arrived(arrivals);
     state.timers.on_messages_arrived(arrivals);
+    state.lite.arrived(arrivals, &state.held);
     let woken = state.held.arrived(&state.store, arrivals);
     if woken.len() > MAX_INLINE_WAKEUPS {
         pull::resume_on_blocking_pool(state, woken);

@@ -24,6 +24,7 @@ use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
 use crate::delay::timers::TimerMessageService;
 use crate::filter::SqlExpressionCache;
+use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
 use crate::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown, MetadataCommitter};
 use crate::metadata::offset::ConsumerOffsetManager;
@@ -94,6 +95,8 @@ pub struct BrokerState {
     pub half_messages: HalfMessageTable,
     /// Messages that consumers have popped.
     pub leases: PopLeaseTable,
+    /// Subscriptions to lite topics.
+    pub lite: Arc<LiteSubscriptionTable>,
     /// Delivers messages that are due at a time of their own.
     pub timers: Arc<TimerMessageService>,
     /// On a master: how much of the log each slave has.
@@ -276,6 +279,7 @@ impl BrokerState {
             routes: TopicRouteCache::new(name_servers.clone(), &node.config().namesrv_addr),
             name_servers,
             replicas: SlaveReplicaSet::new(Arc::clone(&node.clock)),
+            lite: Arc::clone(state_log.lite_subscriptions()),
             node,
             store,
             metadata,
@@ -297,6 +301,25 @@ impl BrokerState {
             pools: RequestPools::new(),
             written: CommitLogWriteWaiters::default(),
         }
+    }
+
+    /// Call this when the group may find messages that it could not pop before. `topic` may be the
+    /// queue of a lite topic.
+    pub fn wake_consumers(&self, topic: &str, group: &str) {
+        match protocol::lite::parse_queue_name(topic) {
+            Some((parent, name)) => self.lite.mark_ready(parent, group, name, &self.held),
+            None => self.held.wake_pop(topic, group),
+        }
+    }
+
+    /// Lets one client of a group, or all, look at each of its lite topics again.
+    pub fn dispatch_lite(&self, parent: &str, group: &str, client: Option<&str>) {
+        self.lite.mark_all_ready(
+            |key| {
+                (key.parent, key.group) == (parent, group) && client.is_none_or(|c| c == key.client)
+            },
+            &self.held,
+        );
     }
 
     /// Whether changes of topics and groups since then are durable, and the name servers know every

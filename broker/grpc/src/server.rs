@@ -254,5 +254,6 @@ async fn handle_call<S: MessagingService>(
         "ForwardMessageToDeadLetterQueue" forward_to_dead_letter_queue,
         "EndTransaction" end_transaction,
         "RecallMessage" recall_message,
+        "SyncLiteSubscription" sync_lite_subscription,
     })
 }

@@ -147,6 +147,7 @@ pub trait MessagingService: Send + Sync + 'static {
     fn forward_to_dead_letter_queue(&self, from: Self::Caller, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
     fn end_transaction(&self, from: Self::Caller, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
     fn recall_message(&self, from: Self::Caller, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
+    fn sync_lite_subscription(&self, from: Self::Caller, request: SyncLiteSubscriptionRequest) -> impl Future<Output = SyncLiteSubscriptionResponse> + Send;
     /// The stream over which a client reports its settings, and gets commands. The client waits for
     /// the response to its first settings before it does anything else.
     fn telemetry(self: Arc<Self>, from: Self::Caller, reports: GrpcRequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;

@@ -12,7 +12,7 @@ use grpc::code;
 use grpc::message::*;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
-    PopMessageRequestHeader,
+    PopLiteMessageRequestHeader, PopMessageRequestHeader,
 };
 use protocol::{RemotingCommand, request_code};
 
@@ -22,7 +22,7 @@ use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::authorization::Authorized;
 use crate::messaging::forward::{ForwardPolicy, MasterLink};
 use crate::messaging::group_commit;
-use crate::messaging::leases::{self, AckOutcome, PoppedMessageId};
+use crate::messaging::leases::{self, AckOutcome, InvisibleTime, PoppedMessageId};
 use crate::messaging::pop::{
     self, EmptyPopReason, PopAttemptOutcome, PopResult, ValidatedPopRequest,
 };
@@ -111,16 +111,22 @@ impl GrpcGateway {
         if session.add_subscription(&subject, filter, is_push) {
             Box::pin(session.heartbeat(&caller.principal)).await?;
         }
-        let is_ordered = self.is_ordered(&subject.group);
+        let is_lite = self.is_bound(&subject.group, &subject.topic) || session.is_lite_consumer();
+        let is_ordered = is_lite || self.is_ordered(&subject.group);
         let options = PopOptions {
             // A push consumer polls all its queues at once, a simple one only one after the other.
-            queue_id: if is_ordered && is_push { queue.id } else { -1 },
+            queue_id: if is_ordered && is_push && !is_lite {
+                queue.id
+            } else {
+                -1
+            },
             max_count: request.batch_size.min(MAX_BATCH as i32),
             invisible_ms,
             filter,
             from_last: true,
             attempt: is_ordered.then(|| request.attempt_id.unwrap_or_default().into()),
             connection: session.id(),
+            lite_client: is_lite.then(|| caller.call.client_id()),
             quota_slots: &session.quota_slots,
         };
         let asked = request.long_polling_timeout.map(|time| time.millis());
@@ -171,7 +177,7 @@ impl GrpcGateway {
         let popped = popped.ok_or_else(no_message)?;
         if is_push {
             for part in &popped.parts {
-                session.track_leases(&job.group, job.topic.name(), part.queue, part.batch);
+                session.track_leases(&job.group, part.leased_topic(&job), part.queue, part.batch);
             }
             let (session, count) = (Arc::clone(&session), popped.parts.len());
             tokio::spawn(async move {
@@ -203,10 +209,29 @@ impl GrpcGateway {
             attempt_id: options.attempt.map(String::from),
             ..PopMessageRequestHeader::default()
         };
-        let request = RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header);
+        let request = match options.lite_client {
+            None => RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header),
+            Some(client_id) => {
+                let header = PopLiteMessageRequestHeader {
+                    client_id: client_id.to_owned(),
+                    consumer_group: header.consumer_group,
+                    topic: header.topic,
+                    max_msg_num: header.max_msg_nums,
+                    invisible_time: header.invisible_time,
+                    poll_time: header.poll_time,
+                    born_time: 0,
+                    attempt_id: header.attempt_id,
+                };
+                RemotingCommand::request(request_code::POP_LITE_MESSAGE).with_header(&header)
+            }
+        };
         let response = link.send(&self.broker, subject.principal(), request).await;
         let response = RequestError::check(response.map_err(|_| no_message())?)?;
-        DeliveryStream::of_response(&self.broker, &subject.topic, &response).ok_or_else(|| {
+        let read = match options.lite_client {
+            None => DeliveryStream::of_response,
+            Some(_) => DeliveryStream::of_lite_response,
+        };
+        read(&self.broker, &subject.topic, &response).ok_or_else(|| {
             let text = "the response of the master cannot be read";
             Status::new(code::INTERNAL_SERVER_ERROR, text)
         })
@@ -255,10 +280,9 @@ impl GrpcGateway {
         let broker = &self.broker;
         pop_request::on_master(broker)?;
         leases::loaded(broker).await;
-        let messages: Vec<PoppedMessageId> = handles.iter().map(Into::into).collect();
         let (mut writer, now) = (PopLeaseRecordWriter::default(), broker.node.clock.now_ms());
         let mut outcomes = Vec::with_capacity(handles.len());
-        leases::acknowledge_all(broker, subject, &messages, &mut writer, |outcome| {
+        let mut note = |outcome| {
             let handle = &handles[outcomes.len()];
             let ends = handle.batch.pop_time.saturating_add(handle.invisible_ms);
             outcomes.push(match outcome {
@@ -267,7 +291,19 @@ impl GrpcGateway {
                 AckOutcome::EndedBefore if now < ends => Status::ok(),
                 AckOutcome::EndedBefore | AckOutcome::NotHeld => expired_handle(),
             });
-        });
+        };
+        for run in handles.chunk_by(|a, b| a.lite_topic == b.lite_topic) {
+            let messages: Vec<PoppedMessageId> = run.iter().map(Into::into).collect();
+            let lite_topic = run[0].lite_topic.as_deref();
+            leases::acknowledge_all(
+                broker,
+                subject,
+                lite_topic,
+                &messages,
+                &mut writer,
+                &mut note,
+            );
+        }
         self.store_leases(&mut writer).await?;
         Ok(outcomes)
     }
@@ -285,7 +321,7 @@ impl GrpcGateway {
                 queue_id: handle.queue.id,
                 extra_info: handle.to_string(),
                 offset: handle.offset,
-                lite_topic: None,
+                lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
             };
             let request = RemotingCommand::request(subject.code).with_header(&header);
             let response = self.ask_master(link, subject.principal(), request).await;
@@ -327,7 +363,7 @@ impl GrpcGateway {
                 extra_info: handle.to_string(),
                 offset: handle.offset,
                 invisible_time: invisible_ms,
-                lite_topic: None,
+                lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
                 suspend: request.suspend,
             };
             let request = RemotingCommand::request(code).with_header(&header);
@@ -342,8 +378,19 @@ impl GrpcGateway {
             pop_request::on_master(broker)?;
             leases::loaded(broker).await;
             let (message, mut writer) = ((&handle).into(), PopLeaseRecordWriter::default());
-            let batch =
-                leases::change_invisible_time(broker, &subject, message, invisible_ms, &mut writer);
+            let time = InvisibleTime {
+                ms: invisible_ms,
+                is_suspended: request.suspend.unwrap_or(false),
+            };
+            let lite_topic = handle.lite_topic.as_deref();
+            let batch = leases::change_invisible_time(
+                broker,
+                &subject,
+                lite_topic,
+                message,
+                time,
+                &mut writer,
+            );
             self.store_leases(&mut writer).await?;
             batch.ok_or_else(expired_handle)?
         };
@@ -372,12 +419,14 @@ impl GrpcGateway {
             request.group,
             request.topic,
         )?;
-        let message = PoppedMessageId::from(&self.parse_handle(&request.receipt_handle)?);
+        let handle = self.parse_handle(&request.receipt_handle)?;
         pop_request::on_master(&self.broker)?;
         leases::loaded(&self.broker).await;
         // Both steps are taken also if the client stops waiting.
         let moved = run_blocking(&self.broker, move |broker| {
-            let Some(position) = leases::position_if_held(broker, &subject, message) else {
+            let (lite_topic, message) = (handle.lite_topic.as_deref(), (&handle).into());
+            let Some(position) = leases::position_if_held(broker, &subject, lite_topic, message)
+            else {
                 return Ok(None);
             };
             let request = subject.principal().authorize(SendBackRequest {
@@ -389,7 +438,14 @@ impl GrpcGateway {
             })?;
             send_back(broker, &request)?;
             let mut writer = PopLeaseRecordWriter::default();
-            leases::acknowledge_all(broker, &subject, &[message], &mut writer, |_| {});
+            leases::acknowledge_all(
+                broker,
+                &subject,
+                lite_topic,
+                &[message],
+                &mut writer,
+                |_| {},
+            );
             let target = leases::store_for_response(broker, &mut writer)?;
             broker.store.drive();
             Ok(Some(target))

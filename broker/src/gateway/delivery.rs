@@ -7,6 +7,9 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use broker_core::BrokerState;
+use broker_core::pop::PopQueueId;
+use broker_core::pop::handle::ReceiptHandle;
+use broker_core::pop::queue::PopBatchId;
 use bytes::Bytes;
 use grpc::GrpcResponseChunk;
 use grpc::message::{
@@ -38,6 +41,8 @@ pub(super) struct DeliveryStream {
     /// Messages that are left.
     count: usize,
     is_begun: bool,
+    /// The messages were popped from lite topics, so they have their offsets there.
+    is_lite: bool,
     now_ms: i64,
     translator: MessageTranslator,
     response: ReceiveMessageResponse,
@@ -63,6 +68,7 @@ impl DeliveryStream {
         Self {
             parts: parts.collect(),
             _memory: popped.memory,
+            is_lite: job.lite.is_some(),
             count,
             ..Self::of_records(
                 broker,
@@ -119,6 +125,43 @@ impl DeliveryStream {
         Some(stream)
     }
 
+    /// The same for a pop from lite topics, whose response has no batches.
+    pub(super) fn of_lite_response(
+        broker: &BrokerState,
+        topic: &str,
+        response: &RemotingCommand,
+    ) -> Option<Self> {
+        let header: PopMessageResponseHeader = response.header().ok()?;
+        let counts = header.order_count_info.as_deref()?.split(';');
+        let repeats: Vec<u16> = counts
+            .map(|entry| entry.rsplit(' ').next()?.parse().ok())
+            .collect::<Option<_>>()?;
+        let handle = ReceiptHandle {
+            batch: PopBatchId {
+                start: 0,
+                pop_time: header.pop_time,
+            },
+            invisible_ms: header.invisible_time,
+            revive_queue_id: header.revive_qid,
+            queue: PopQueueId::LITE,
+            broker_name: broker.node.name().into(),
+            offset: 0,
+            lite_topic: None,
+        };
+        let body = &response.body;
+        Some(Self {
+            _memory: Some(broker.node.memory.responses.charge(body.len())),
+            count: repeats.len(),
+            parts: vec![DeliveredBatch {
+                records: 0..body.len(),
+                handle_prefix: handle.batch_prefix(),
+                repeats: repeats.into_iter(),
+            }],
+            is_lite: true,
+            ..Self::of_records(broker, topic, header.invisible_time, body.clone())
+        })
+    }
+
     /// A stream without parts.
     fn of_records(broker: &BrokerState, topic: &str, invisible_ms: i64, records: Bytes) -> Self {
         let message = Message {
@@ -136,6 +179,7 @@ impl DeliveryStream {
             _memory: None,
             count: 0,
             is_begun: false,
+            is_lite: false,
             now_ms: broker.node.clock.now_ms(),
             translator: MessageTranslator::default(),
             response: ReceiveMessageResponse {
@@ -173,7 +217,14 @@ impl Iterator for DeliveryStream {
             let system = self.translator.fill(message, &record, &self.records);
             let handle = system.receipt_handle.get_or_insert_default();
             handle.clone_from(&part.handle_prefix);
-            handle.push_str(itoa::Buffer::new().format(record.queue_offset));
+            let in_lite_topic = self.is_lite.then(|| lite::position(record.properties));
+            if let Some((name, offset)) = in_lite_topic.flatten() {
+                // Writing to a String cannot fail.
+                let _ = write!(handle, "{offset} ${name}");
+                system.queue_offset = Some(offset);
+            } else {
+                handle.push_str(itoa::Buffer::new().format(record.queue_offset));
+            }
             let repeats = part
                 .repeats
                 .next()

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use broker_core::client::ClientSession as _;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
-use protocol::header::SendMessageRequestHeader;
+use protocol::header::{NotifyUnsubscribeLiteRequestHeader, SendMessageRequestHeader};
 use protocol::message::MessageId;
 use protocol::{RemotingCommand, request_code};
 
@@ -30,10 +30,15 @@ impl ForwardedClient for Arc<GrpcSession> {
     fn request_handler(&self) -> MasterRequestHandler {
         let session = Arc::downgrade(self);
         Box::new(move |_, request| {
-            if request.code == request_code::CHECK_TRANSACTION_STATE
-                && let Some(session) = session.upgrade()
-            {
+            let Some(session) = session.upgrade() else {
+                return;
+            };
+            if request.code == request_code::CHECK_TRANSACTION_STATE {
                 session.check_transaction(&request.body);
+            } else if request.code == request_code::NOTIFY_UNSUBSCRIBE_LITE
+                && let Ok(header) = request.header::<NotifyUnsubscribeLiteRequestHeader>()
+            {
+                session.notify_unsubscribe_lite(header.lite_topic);
             }
         })
     }

@@ -5,6 +5,7 @@
 mod consumer;
 mod delivery;
 mod forward;
+mod lite;
 mod messages;
 mod producer;
 mod route;
@@ -31,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
 use self::route::GrpcEndpointMapping;
-use self::session::{GroupMembership, GrpcSession, TICK};
+use self::session::{GroupMembership, GrpcSession, TICK, is_push_consumer};
 use crate::authorization::{Authorizer, ClientProtocol, Principal, UnverifiedCaller};
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
@@ -174,7 +175,7 @@ macro_rules! answers {
 
 answers! {
     QueryRouteResponse QueryAssignmentResponse HeartbeatResponse NotifyClientTerminationResponse ChangeInvisibleDurationResponse
-    ForwardMessageToDeadLetterQueueResponse EndTransactionResponse RecallMessageResponse
+    ForwardMessageToDeadLetterQueueResponse EndTransactionResponse RecallMessageResponse SyncLiteSubscriptionResponse
 }
 
 fn answer<A: GrpcResponseWithStatus>(result: Result<A, Status>) -> A {
@@ -313,9 +314,14 @@ impl GrpcGateway {
                 let (group, topic) = (subscription.group.clone(), entry.topic.clone());
                 let subject = self.consumer(caller, request_code::HEART_BEAT, group, topic)?;
                 let filter = filter_of(entry.expression.as_ref());
-                session.add_subscription(&subject, filter, kind == client_type::PUSH_CONSUMER);
+                session.add_subscription(&subject, filter, is_push_consumer(kind));
             }
             session.heartbeat(principal).await?;
+            if session.is_lite_consumer() {
+                subscription.lite_subscription_quota = Some(self.lite_quota(&group));
+                subscription.max_lite_topic_size =
+                    Some(self.broker.node.config().max_lite_topic_size);
+            }
             subscription.fifo = Some(self.is_ordered(&group));
             subscription.receive_batch_size = i32::try_from(MAX_BATCH).ok();
             subscription.long_polling_timeout = Some(MAX_POLL.into());
@@ -448,7 +454,10 @@ impl grpc::MessagingService for GrpcGateway {
             let topic = self.user_topic(request.topic)?;
             let queues =
                 route::queues(&self.broker, self.way, &topic, false, request.endpoints).await?;
-            let assigned = route::assigned(queues, self.is_ordered(&group));
+            let assigned = route::assigned(
+                queues,
+                self.is_ordered(&group) && !self.is_bound(&group, &topic),
+            );
             if assigned.is_empty() {
                 return Err(Status::new(code::FORBIDDEN, "no queue can be read"));
             }
@@ -483,6 +492,7 @@ impl grpc::MessagingService for GrpcGateway {
     ) -> NotifyClientTerminationResponse {
         if let Some(session) = from.session {
             session.close();
+            session.end_lite_subscriptions();
             // Others get soon what the client has not handled.
             session.renew();
         }
@@ -559,6 +569,14 @@ impl grpc::MessagingService for GrpcGateway {
         request: RecallMessageRequest,
     ) -> RecallMessageResponse {
         answer(self.recall(&from, request).await)
+    }
+
+    async fn sync_lite_subscription(
+        &self,
+        from: GrpcCaller,
+        request: SyncLiteSubscriptionRequest,
+    ) -> SyncLiteSubscriptionResponse {
+        answer(self.sync_lite(&from, request).await)
     }
 
     async fn telemetry(

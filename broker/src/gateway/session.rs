@@ -16,7 +16,7 @@ use broker_core::pop::{HeldPopBatch, PopQueueId};
 use broker_core::quota::ConnectionQuotaSlots;
 use bytes::Bytes;
 use futures::channel::mpsc::Sender;
-use grpc::message::{TelemetryCommand, client_type};
+use grpc::message::{NotifyUnsubscribeLiteCommand, Status, TelemetryCommand, client_type};
 use grpc::{GrpcCallContext, GrpcConnectionRef, GrpcError};
 use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
@@ -64,6 +64,8 @@ pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 struct GrpcClientProfile {
     group: String,
     is_push: bool,
+    /// It has said that it consumes lite topics.
+    is_lite: bool,
     /// Type and text of the filter for each topic.
     subscriptions: BTreeMap<String, (String, String)>,
     publishes: BTreeSet<String>,
@@ -98,6 +100,14 @@ impl GrpcClientProfile {
             ..HeartbeatData::default()
         }
     }
+}
+
+/// Whether the broker renews the leases of a client of this [`client_type`].
+pub(super) fn is_push_consumer(kind: i32) -> bool {
+    matches!(
+        kind,
+        client_type::PUSH_CONSUMER | client_type::LITE_PUSH_CONSUMER
+    )
 }
 
 /// A client says that it belongs to this consumer group.
@@ -170,6 +180,8 @@ pub(super) struct GrpcSession {
     pub(super) forwarder: Mutex<RequestForwarder>,
     /// `forwarder` may have a link. Otherwise a master need not lock it.
     pub(super) has_forwarded: AtomicBool,
+    /// Keeps its changes of subscriptions in their order. Node's client does not wait for the first.
+    pub(super) lite_changes: tokio::sync::Mutex<()>,
     presence: Mutex<GrpcClientPresence>,
     profile: Mutex<GrpcClientProfile>,
     holder: PopLeaseHolder,
@@ -193,6 +205,18 @@ impl ClientSession for GrpcSession {
             // If the client has gone or is busy, the broker asks again in the next round.
             (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
             _ => false,
+        }
+    }
+
+    fn notify_unsubscribe_lite(&self, lite_topic: String) {
+        let command = TelemetryCommand {
+            status: Some(Status::ok()),
+            notify_unsubscribe_lite_command: Some(NotifyUnsubscribeLiteCommand { lite_topic }),
+            ..TelemetryCommand::default()
+        };
+        if let Some(commands) = &mut self.presence.lock().commands {
+            // If the client has gone or is busy, it is told after its next complete set.
+            let _ = commands.try_send(Ok(command));
         }
     }
 
@@ -228,6 +252,7 @@ impl GrpcSession {
             in_flight: AtomicUsize::new(0),
             forwarder: Mutex::default(),
             has_forwarded: AtomicBool::new(false),
+            lite_changes: tokio::sync::Mutex::default(),
             presence: Mutex::default(),
             profile: Mutex::default(),
             holder: holder_of(call.access_key(), call.client_id()),
@@ -310,7 +335,26 @@ impl GrpcSession {
     pub(super) fn join_group(&self, group: &Authorized<GroupMembership>, kind: i32) {
         let mut profile = self.profile.lock();
         profile.group.clone_from(&group.0);
-        profile.is_push = kind == client_type::PUSH_CONSUMER;
+        profile.is_push = is_push_consumer(kind);
+        profile.is_lite |= matches!(
+            kind,
+            client_type::LITE_PUSH_CONSUMER | client_type::LITE_SIMPLE_CONSUMER
+        );
+    }
+
+    pub(super) fn is_lite_consumer(&self) -> bool {
+        self.profile.lock().is_lite
+    }
+
+    /// The client has said that it stops. Elsewhere than on a master, its subscriptions expire.
+    pub(super) fn end_lite_subscriptions(&self) {
+        let profile = self.profile.lock();
+        if profile.is_lite && self.broker.node.is_master() {
+            let own = (&*profile.group, &*self.client_id);
+            self.broker
+                .lite
+                .remove_clients(|key, _| (key.group, key.client) == own);
+        }
     }
 
     pub(super) fn is_simple_consumer(&self) -> bool {

@@ -433,6 +433,7 @@ pub(crate) fn is_poll(code: i32) -> bool {
         request_code::PULL_MESSAGE
             | request_code::LITE_PULL_MESSAGE
             | request_code::POP_MESSAGE
+            | request_code::POP_LITE_MESSAGE
             | request_code::NOTIFICATION
     )
 }

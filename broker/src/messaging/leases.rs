@@ -4,6 +4,7 @@
 //! A change counts in memory at once. The caller collects the changes of several requests and
 //! stores them in one record before it answers.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use broker_core::BrokerState;
@@ -11,10 +12,10 @@ use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{PopQueueId, PopTopicKind};
+use broker_core::pop::{ALL_LITE_TOPICS, PopQueueId, PopTopicKind};
 use bytes::Bytes;
 use protocol::message::MessageRecordView;
-use protocol::response_code;
+use protocol::{lite, response_code};
 use store::{AppendResult, PutError};
 use tokio::time::timeout;
 
@@ -50,21 +51,51 @@ impl From<&ReceiptHandle> for PoppedMessageId {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeasedMessageRef<'a> {
     pub(super) group: &'a str,
-    /// The original topic, also if the message comes from a retry topic.
+    /// The original topic, also if the message comes from a retry topic; or the queue of a lite
+    /// topic.
     pub(super) topic: &'a str,
     pub(super) queue: PopQueueId,
     pub(super) batch: PopBatchId,
     pub(super) offset: i64,
 }
 
-impl<'a> LeasedMessageRef<'a> {
-    fn of(request: &'a ConsumeRequest<'_>, message: PoppedMessageId) -> Self {
+/// The topic under which the table has the lease on a message, and the message's id there.
+/// Consumers of lite topics are not told where a batch starts.
+fn locate<'a>(
+    broker: &BrokerState,
+    request: &'a ConsumeRequest<'_>,
+    lite_topic: Option<&str>,
+    mut message: PoppedMessageId,
+) -> (Cow<'a, str>, PoppedMessageId) {
+    let Some(name) = lite_topic else {
+        return (Cow::Borrowed(&request.topic), message);
+    };
+    let queue = lite::queue_name(&request.topic, name);
+    message.queue = PopQueueId::LITE;
+    if let Some(consumption) = broker.leases.find(&request.group, &queue)
+        && let Some(book) = consumption.lock()
+        && let Some(leases) = book.queues.get(&message.queue)
+        && let Some(batch) = leases.batch_of(message.batch.pop_time, message.offset)
+    {
+        message.batch = batch;
+    }
+    (Cow::Owned(queue), message)
+}
+
+/// How long a message stays on lease from now on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InvisibleTime {
+    pub(crate) ms: i64,
+    /// Its next delivery counts as the same attempt.
+    pub(crate) is_suspended: bool,
+}
+
+impl InvisibleTime {
+    /// The attempt has failed if the message is not acknowledged within this time.
+    pub(super) fn counted(ms: i64) -> Self {
         Self {
-            group: &request.group,
-            topic: &request.topic,
-            queue: message.queue,
-            batch: message.batch,
-            offset: message.offset,
+            ms,
+            is_suspended: false,
         }
     }
 }
@@ -84,17 +115,19 @@ pub(crate) enum AckOutcome {
 pub(crate) fn acknowledge_all(
     broker: &BrokerState,
     request: &Authorized<ConsumeRequest<'_>>,
+    lite_topic: Option<&str>,
     messages: &[PoppedMessageId],
     writer: &mut PopLeaseRecordWriter,
-    outcome: impl FnMut(AckOutcome),
+    mut outcome: impl FnMut(AckOutcome),
 ) {
-    release(
-        broker,
-        (&request.group, &request.topic),
-        messages,
-        writer,
-        outcome,
-    );
+    let group = &*request.group;
+    if lite_topic.is_none() {
+        return release(broker, (group, &request.topic), messages, writer, outcome);
+    }
+    for message in messages {
+        let (queue, message) = locate(broker, request, lite_topic, *message);
+        release(broker, (group, &queue), &[message], writer, &mut outcome);
+    }
 }
 
 /// The same for a message that the broker has moved to another topic.
@@ -127,11 +160,19 @@ fn release(
 ) {
     let consumption = broker.leases.find(group, topic);
     let mut book = consumption.as_ref().and_then(|found| found.lock());
-    let mut frees_queue = false;
+    let (is_lite, mut frees_queue) = (topic.starts_with(lite::QUEUE_PREFIX), false);
     for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
         let PoppedMessageId { queue, batch, .. } = run[0];
         let Some(leases) = book.as_mut().and_then(|book| book.queues.get_mut(&queue)) else {
-            run.iter().for_each(|_| outcome(AckOutcome::NotHeld));
+            // A lite topic has no entry after its last acknowledgement.
+            let offsets = &broker.metadata.offsets;
+            let committed = is_lite.then(|| offsets.query(group, topic, 0)).flatten();
+            for message in run {
+                outcome(match committed {
+                    Some(committed) if message.offset < committed => AckOutcome::EndedBefore,
+                    _ => AckOutcome::NotHeld,
+                });
+            }
             continue;
         };
         let mut released = 0;
@@ -154,12 +195,19 @@ fn release(
             leases.apply(&change);
             writer.push(group, topic, queue, &change);
             commit(broker, group, topic, queue, leases);
-            frees_queue |= was_ordered && leases.batches() == 0;
+            let is_drained = is_lite
+                && leases.batches() == 0
+                && leases.next() >= broker.store.max_offset(topic, 0);
+            frees_queue |=
+                was_ordered && !is_drained && !leases.is_taken(broker.node.clock.now_ms());
         }
     }
     drop(book);
+    if let Some(consumption) = consumption.as_ref().filter(|_| is_lite) {
+        broker.leases.remove_if_idle(consumption);
+    }
     if frees_queue {
-        broker.held.wake_pop(topic, group);
+        broker.wake_consumers(topic, group);
     }
 }
 
@@ -167,16 +215,20 @@ fn release(
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
     request: &Authorized<ConsumeRequest<'_>>,
+    lite_topic: Option<&str>,
     message: PoppedMessageId,
-    invisible_ms: i64,
+    time: InvisibleTime,
     writer: &mut PopLeaseRecordWriter,
 ) -> Option<PopBatchId> {
-    extend(
-        broker,
-        &LeasedMessageRef::of(request, message),
-        invisible_ms,
-        writer,
-    )
+    let (topic, message) = locate(broker, request, lite_topic, message);
+    let claim = LeasedMessageRef {
+        group: &request.group,
+        topic: &topic,
+        queue: message.queue,
+        batch: message.batch,
+        offset: message.offset,
+    };
+    extend(broker, &claim, time, writer)
 }
 
 /// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not
@@ -184,15 +236,19 @@ pub(crate) fn change_invisible_time(
 pub(super) fn extend(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
-    invisible_ms: i64,
+    time: InvisibleTime,
     writer: &mut PopLeaseRecordWriter,
 ) -> Option<PopBatchId> {
     let consumption = broker.leases.find(claim.group, claim.topic)?;
     let mut book = consumption.lock()?;
     let leases = book.queues.get_mut(&claim.queue)?;
     let now = broker.node.clock.now_ms();
-    let until = now.saturating_add(invisible_ms.max(0));
-    let (id, changes) = leases.extend(claim.batch, claim.offset, (now, until))?;
+    let until = now.saturating_add(time.ms.max(0));
+    let (id, changes) = if time.is_suspended {
+        leases.suspend(claim.batch, claim.offset, (now, until))?
+    } else {
+        leases.extend(claim.batch, claim.offset, (now, until))?
+    };
     for change in &changes {
         leases.apply(change);
         writer.push(claim.group, claim.topic, claim.queue, change);
@@ -206,19 +262,24 @@ pub(super) fn extend(
 pub(crate) fn position_if_held(
     broker: &BrokerState,
     request: &Authorized<ConsumeRequest<'_>>,
-    PoppedMessageId {
-        queue,
-        batch,
-        offset,
-    }: PoppedMessageId,
+    lite_topic: Option<&str>,
+    message: PoppedMessageId,
 ) -> Option<i64> {
-    let consumption = broker.leases.find(&request.group, &request.topic)?;
+    let (
+        topic,
+        PoppedMessageId {
+            queue,
+            batch,
+            offset,
+        },
+    ) = locate(broker, request, lite_topic, message);
+    let consumption = broker.leases.find(&request.group, &topic)?;
     consumption
         .lock()?
         .queues
         .get(&queue)?
         .release(batch, offset)?;
-    let stored = queue.source.topic(&request.group, &request.topic);
+    let stored = queue.source.topic(&request.group, &topic);
     let bytes = record_at(broker, &stored, queue.id, offset)?;
     Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)
 }
@@ -262,9 +323,19 @@ pub(super) fn restart(
     (id, leases): (PopQueueId, &mut QueuePopLeases),
     next: i64,
 ) {
-    if leases.is_idle() && leases.next() == next {
-        return;
+    if !leases.is_idle() || leases.next() != next {
+        log_restart(broker, group, topic, (id, leases), next);
     }
+}
+
+/// The same, also if that changes nothing in memory.
+pub(super) fn log_restart(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    (id, leases): (PopQueueId, &mut QueuePopLeases),
+    next: i64,
+) {
     let change = PopLeaseChange::Restarted { next };
     leases.apply(&change);
     let mut writer = PopLeaseRecordWriter::default();
@@ -298,32 +369,36 @@ pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
 /// The offset of a queue was reset by a request. Without this, the old leases would come back after
 /// a restart, if no consumer pops before.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
-    let Some(consumption) = broker.leases.find(group, topic) else {
-        return;
-    };
     let id = PopQueueId {
         source: PopTopicKind::Topic,
         id: queue_id,
     };
-    if let Some(mut book) = consumption.lock()
+    if let Some(consumption) = broker.leases.find(group, topic)
+        && let Some(mut book) = consumption.lock()
         && let Some(leases) = book.queues.get_mut(&id)
     {
         restart(broker, group, topic, (id, leases), next);
     }
-    broker.held.wake_pop(topic, group);
+    broker.wake_consumers(topic, group);
 }
 
 /// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
 pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
     let mut writer = PopLeaseRecordWriter::default();
     broker.leases.remove_queues(|group, topic, id| {
-        if group == deleted {
+        if group == deleted && !topic.starts_with(ALL_LITE_TOPICS) {
             writer.push(group, topic, id, &PopLeaseChange::CLEARED);
         }
         group == deleted
     });
     // Idle queues are forgotten, but a new master may still read their records.
     if broker.store.max_offset(LEASE_TOPIC, 0) > 0 {
+        writer.push(
+            deleted,
+            ALL_LITE_TOPICS,
+            PopQueueId::LITE,
+            &PopLeaseChange::CLEARED,
+        );
         let (offsets, source) = (&broker.metadata.offsets, PopTopicKind::Topic);
         for topic in offsets.topics_of_group(deleted) {
             for id in offsets.offsets(deleted, &topic).unwrap_or_default().keys() {
@@ -400,6 +475,14 @@ pub(super) fn record_at(
         .store
         .record_at_known(u64::try_from(phy_offset).ok()?)?;
     // The log may begin after this offset.
-    let is_it = MessageRecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
+    let is_it =
+        MessageRecordView::parse(&bytes).is_ok_and(|record| offset_in(topic, &record) == offset);
     is_it.then_some(bytes)
+}
+
+/// The offset of a record in a queue of this topic, which may be the queue of a lite topic.
+pub(super) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
+    let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
+    let position = is_lite.then(|| lite::position(record.properties)).flatten();
+    position.map_or(record.queue_offset, |(_, offset)| offset)
 }

@@ -10,6 +10,7 @@ pub mod group_commit;
 pub(crate) mod half_queue;
 pub(crate) mod inner;
 pub(crate) mod leases;
+pub(crate) mod lite;
 pub(crate) mod pop;
 pub(crate) mod pop_request;
 pub(crate) mod properties;

@@ -4,6 +4,8 @@
 //! An [`attempt`] reads only from memory. If it needs the disk, [`pop`] continues with
 //! [`attempt_with_disk`] on a thread that may block.
 
+mod lite;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +31,11 @@ use store::{
 };
 use tokio::sync::oneshot;
 
+pub(crate) use self::lite::LiteConsumer;
+use self::lite::ReadyListGuard;
 use super::group_commit::DurabilityTarget;
 use super::inner::{append, own_topic, queue_of};
+use super::leases::InvisibleTime;
 use super::put::busy;
 use super::revive::PopRedelivery;
 use super::{leases, pull, quotas};
@@ -66,6 +71,8 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) connection: u64,
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
+    /// Set if the messages come from the lite topics of `topic`.
+    pub(crate) lite: Option<LiteConsumer>,
 }
 
 impl ValidatedPopRequest {
@@ -92,6 +99,8 @@ pub(crate) struct PopResult {
 /// The messages from one queue.
 #[derive(Debug)]
 pub(crate) struct PoppedQueueBatch {
+    /// The name of the queue, if it is that of a lite topic.
+    pub(crate) lite_queue: Option<Box<str>>,
     pub(crate) queue: PopQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offsets: Vec<i64>,
@@ -99,6 +108,13 @@ pub(crate) struct PoppedQueueBatch {
     pub(crate) repeats: Box<[u16]>,
     /// Place of the records in [`Popped::records`].
     pub(crate) records: Range<usize>,
+}
+
+impl PoppedQueueBatch {
+    /// The topic under which the table of leases has this batch.
+    pub(crate) fn leased_topic<'a>(&'a self, job: &'a ValidatedPopRequest) -> &'a str {
+        self.lite_queue.as_deref().unwrap_or(job.topic.name())
+    }
 }
 
 /// The result of one look at the queues.
@@ -133,6 +149,7 @@ pub(crate) async fn pop(
     is_there: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
     let mut is_last = false;
+    let _ready_list = (job.lite.as_ref()).map(|lite| ReadyListGuard(broker, lite.key(job)));
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
     let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
@@ -191,7 +208,10 @@ fn register<'a>(
 ) -> Option<SuspendedPopGuard<'a>> {
     broker.held.register_pop(SuspendedPopCriteria {
         group: job.group.clone(),
-        topic: job.topic.name().into(),
+        topic: match &job.lite {
+            Some(lite) => lite.key(job).waiting_name(lite.is_wildcard).into(),
+            None => job.topic.name().into(),
+        },
         queue_id: job.queue_id,
         filter: job.filter.clone(),
         connection: job.connection,
@@ -231,12 +251,12 @@ pub(crate) fn release_undelivered(
         for offset in &part.offsets {
             let claim = leases::LeasedMessageRef {
                 group: &job.group,
-                topic: job.topic.name(),
+                topic: part.leased_topic(job),
                 queue: part.queue,
                 batch: part.batch,
                 offset: *offset,
             };
-            leases::extend(broker, &claim, after, &mut writer);
+            leases::extend(broker, &claim, InvisibleTime::counted(after), &mut writer);
         }
     }
     if let Err(error) = leases::store(broker, &mut writer) {
@@ -262,10 +282,6 @@ fn attempt_in_memory(
     if !broker.leases.is_loaded() || broker.leases.is_full() {
         return PopAttemptOutcome::Nothing;
     }
-    let consumption = broker.leases.open(&job.group, job.topic.name());
-    let Some(mut book) = consumption.lock() else {
-        return PopAttemptOutcome::Nothing;
-    };
     let lease_topic = broker.metadata.topics.get(LEASE_TOPIC);
     let Some(lease_topic) = lease_topic.filter(|_| !broker.state_log.has_unlogged_metadata())
     else {
@@ -273,6 +289,13 @@ fn attempt_in_memory(
         let id = job.queue_id.unwrap_or(0);
         let source = PopTopicKind::Topic;
         return PopAttemptOutcome::Disk(PopQueueId { source, id });
+    };
+    if let Some(consumer) = &job.lite {
+        return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
+    }
+    let consumption = broker.leases.open(&job.group, job.topic.name());
+    let Some(mut book) = consumption.lock() else {
+        return PopAttemptOutcome::Nothing;
     };
     book.asked = Some(broker.node.clock.monotonic());
     let mut hand = PopCollector::new(broker, job, memory);
@@ -396,6 +419,12 @@ fn attempt_with_disk(
         Ok(topic) => topic,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
+    if let Some(consumer) = &job.lite {
+        if !broker.leases.is_loaded() {
+            return PopAttemptOutcome::More;
+        }
+        return lite::attempt(broker, (job, consumer), &lease_topic, memory, true);
+    }
     let name = queue_id.source.topic(&job.group, job.topic.name());
     let Some(topic) = broker.metadata.topics.get(&name) else {
         return PopAttemptOutcome::Nothing;
@@ -444,17 +473,7 @@ fn attempt_with_disk(
                 .collect();
             if !exhausted.is_empty() {
                 drop(book);
-                let dead_letters = PopRedelivery {
-                    broker,
-                    consumption: &consumption,
-                    retries_in_place: max_retries,
-                };
-                let moved = dead_letters.run(&exhausted);
-                broker.leases.wake_reviver();
-                return moved.map_or_else(
-                    |error| PopAttemptOutcome::Refused(leases::refusal(&error)),
-                    |()| PopAttemptOutcome::More,
-                );
+                return bury(broker, &consumption, max_retries, &exhausted);
             }
         }
         if turn == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
@@ -524,6 +543,26 @@ fn attempt_with_disk(
         PopAttemptOutcome::Nothing => PopAttemptOutcome::More,
         attempt => attempt,
     }
+}
+
+/// Moves messages of an ordered queue to the dead-letter topic, after their last attempt. Blocks.
+fn bury(
+    broker: &BrokerState,
+    consumption: &GroupTopicPopLeases,
+    max_retries: i32,
+    exhausted: &[(PopQueueId, PopBatchId, Vec<i64>)],
+) -> PopAttemptOutcome {
+    let dead_letters = PopRedelivery {
+        broker,
+        consumption,
+        retries_in_place: max_retries,
+    };
+    let moved = dead_letters.run(exhausted);
+    broker.leases.wake_reviver();
+    moved.map_or_else(
+        |error| PopAttemptOutcome::Refused(leases::refusal(&error)),
+        |()| PopAttemptOutcome::More,
+    )
 }
 
 /// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read
@@ -855,6 +894,7 @@ impl<'a> PopCollector<'a> {
         self.count += offsets.len();
         if let PopLeaseChange::Leased { id, .. } = &change {
             self.parts.push(PoppedQueueBatch {
+                lite_queue: None,
                 queue,
                 batch: *id,
                 offsets,
@@ -863,6 +903,16 @@ impl<'a> PopCollector<'a> {
             });
         }
         self.changes.push((queue, change));
+    }
+
+    /// Adds the messages to statistics and quotas.
+    fn count_delivery(&self) {
+        let (node, job) = (&self.broker.node, self.job);
+        let (count, bytes) = (self.count as u64, self.records.len() as u64);
+        let of_group = job.topic.group_stats(&node.stats, &job.group);
+        node.stats.get(&of_group, count, bytes);
+        job.quotas()
+            .charge_poll((count, bytes), || node.clock.monotonic());
     }
 
     /// Stores the leases, and then they count.
@@ -900,14 +950,7 @@ impl<'a> PopCollector<'a> {
             }
         }
         broker.leases.schedule_expiry(self.until());
-        let stats = &broker.node.stats;
-        let bytes = self.records.len() as u64;
-        let of_group = self.job.topic.group_stats(stats, group);
-        stats.get(&of_group, self.count as u64, bytes);
-        let now = || broker.node.clock.monotonic();
-        self.job
-            .quotas()
-            .charge_poll((self.count as u64, bytes), now);
+        self.count_delivery();
         // Several ordered queues can become free at once, with one wake-up for all of them.
         let may_leave_queues = self.job.attempt.is_some() && self.job.queue_id.is_none();
         if self.rest > 0 || self.has_more || may_leave_queues {

@@ -11,13 +11,18 @@ use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::MAX_BATCH;
 use broker_core::quota::ConnectionQuotaSlots;
 use config::broker::BrokerConfig;
+use protocol::body::SubscriptionGroupConfig;
+use protocol::lite::{self, LiteGroupAttributes};
 use protocol::quota::QuotaKind;
 use protocol::response_code;
 
-use super::pop::{PoppedQueueBatch, ValidatedPopRequest};
+use super::pop::{LiteConsumer, PoppedQueueBatch, ValidatedPopRequest};
 use super::subscription;
 use crate::authorization::{AccessControlled, AclResources, Authorized, consumed};
 use crate::request_error::RequestError;
+
+/// Longest id of a client of lite topics, which the state log repeats in each row.
+const MAX_LITE_CLIENT_ID_BYTES: usize = 512;
 
 /// A request of a consumer group for the messages of a topic, or about their leases.
 pub(crate) struct ConsumeRequest<'a> {
@@ -60,6 +65,9 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) invisible_ms: i64,
     /// Type and text of the filter. An empty text matches every message.
     pub(crate) filter: (&'a str, &'a str),
+    /// Set for a pop from the lite topics of this client, which needs an `attempt`. It has no
+    /// filter.
+    pub(crate) lite_client: Option<&'a str>,
     /// Those of the consumer's connection.
     pub(crate) quota_slots: &'a ConnectionQuotaSlots,
     /// The others are as in [`ValidatedPopRequest`].
@@ -75,7 +83,16 @@ pub(crate) fn validate(
     options: PopOptions<'_>,
 ) -> Result<ValidatedPopRequest, RequestError> {
     let mut job = job(broker, config, request, options.queue_id, options.attempt)?;
-    job.filter = filter(broker, config, options.filter)?;
+    if let Some(client_id) = options.lite_client {
+        check_lite_client(&job, client_id)?;
+        let settings = broker.metadata.groups.find(&job.group);
+        job.lite = Some(LiteConsumer {
+            client_id: client_id.into(),
+            is_wildcard: lite_attributes(settings.as_deref(), request)?.is_wildcard,
+        });
+    } else {
+        job.filter = filter(broker, config, options.filter)?;
+    }
     job.quotas().admit_connection(options.quota_slots)?;
     let asked = usize::try_from(options.max_count).unwrap_or(0);
     job.max_count = asked.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
@@ -174,6 +191,41 @@ pub(crate) fn job(
         attempt,
         connection: 0,
         user_quota: request.principal().quota().cloned(),
+        lite: None,
+    })
+}
+
+/// Checks that the topic of a pop has lite topics, and the id of the client that wants them.
+pub(super) fn check_lite_client(
+    job: &ValidatedPopRequest,
+    client_id: &str,
+) -> Result<(), RequestError> {
+    let remark = if !job.topic.is_lite {
+        let name = job.topic.name();
+        format!("the topic {name} has no lite topics: it needs the attribute message.type=LITE")
+    } else if !(1..=MAX_LITE_CLIENT_ID_BYTES).contains(&client_id.len()) {
+        format!("the id of a client must have 1 to {MAX_LITE_CLIENT_ID_BYTES} bytes")
+    } else {
+        return Ok(());
+    };
+    Err(RequestError::new(response_code::INVALID_PARAMETER, remark))
+}
+
+/// The attributes of the request's group, which must be bound to its topic.
+pub(super) fn lite_attributes<'a>(
+    settings: Option<&'a SubscriptionGroupConfig>,
+    ConsumeRequest { group, topic, .. }: &ConsumeRequest<'_>,
+) -> Result<LiteGroupAttributes<'a>, RequestError> {
+    let attributes = settings.and_then(|settings| LiteGroupAttributes::of(&settings.attributes));
+    let bound = attributes.filter(|attributes| attributes.parent == *topic);
+    bound.ok_or_else(|| {
+        RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "the group {group} cannot consume lite topics of {topic}: it needs the attribute {}={topic}",
+                lite::BIND_TOPIC
+            ),
+        )
     })
 }
 
@@ -215,5 +267,6 @@ pub(crate) fn handle(
         queue: part.queue,
         broker_name: broker.node.name().into(),
         offset,
+        lite_topic: None,
     }
 }

@@ -15,12 +15,13 @@ use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader,
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
+use protocol::lite;
 use protocol::message::{MessageRecordView, find_property, set_property};
 use store::PutError;
 
 use super::checkpoints;
 use super::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
-use super::leases::{self, record_at};
+use super::leases::{self, InvisibleTime, record_at};
 use super::retries::{self, retry_properties, with_original_topic};
 use super::worker::ServiceThread;
 
@@ -247,6 +248,9 @@ impl PopReviveService {
         };
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
         let is_read = !self.is_stopped() && leases.replace(reading, era, held_until);
+        if is_read {
+            self.state.lite.mark_all_ready(|_| true, &self.state.held);
+        }
         tracing::debug!(records = next - begin, is_read, "read the leases");
         is_read
     }
@@ -266,7 +270,7 @@ impl PopReviveService {
                 drop(book);
                 if is_free {
                     let GroupTopicPopLeases { topic, group, .. } = &*consumption;
-                    self.state.held.wake_pop(topic, group);
+                    self.state.wake_consumers(topic, group);
                 }
                 if ended.is_empty() {
                     next = next.min(due);
@@ -340,10 +344,13 @@ impl PopReviveService {
             drop(book);
             leases.remove_if(&consumption, |book| {
                 let asked = book.asked.unwrap_or_default();
-                let is_idle = book.queues.values().all(|leases| leases.is_idle());
-                is_idle && now.saturating_sub(asked) > FORGET_AFTER
+                let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
+                book.is_idle() && (is_lite || now.saturating_sub(asked) > FORGET_AFTER)
             });
         }
+        let timeout = node.config().lite_subscription_check_timeout_mills;
+        let timeout = Duration::from_millis(timeout.unsigned_abs());
+        self.state.lite.remove_clients(|_, idle| idle > timeout);
         if batches > MAX_BATCHES && !leases.is_full() {
             tracing::warn!(
                 batches,
@@ -478,20 +485,33 @@ impl PopRedelivery<'_> {
         }
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+        let is_suspended = |queue: &PopQueueId, batch: PopBatchId| {
+            let book = self.consumption.lock();
+            book.is_some_and(|book| {
+                book.queues
+                    .get(queue)
+                    .is_some_and(|l| l.is_suspended(batch))
+            })
+        };
         let records: Vec<MessageRecordView<'_>> = found
             .iter()
-            .filter_map(|(_, bytes)| MessageRecordView::parse(bytes).ok())
-            .map(|record| MessageRecordView {
-                reconsume_times: record.reconsume_times.max(self.retries_in_place),
-                ..record
+            .filter_map(|((queue, batch, _), bytes)| {
+                let record = MessageRecordView::parse(bytes).ok()?;
+                let retries = record.reconsume_times.max(self.retries_in_place);
+                Some(MessageRecordView {
+                    // The copy counts one more.
+                    reconsume_times: retries.saturating_sub(is_suspended(queue, *batch).into()),
+                    ..record
+                })
             })
             .collect();
+        let original = lite::parse_queue_name(topic).map_or(&**topic, |(parent, _)| parent);
         let lease_topic = own_topic(broker, LEASE_TOPIC)?;
         let copies: Vec<(Arc<Topic>, Vec<u8>)> = records
             .iter()
             .zip(found)
             .map(|(record, ((_, batch, _), _))| {
-                redelivery_topic(broker, settings, topic, record, batch.pop_time)
+                redelivery_topic(broker, settings, original, record, batch.pop_time)
             })
             .collect::<Result<_, _>>()?;
 
@@ -551,7 +571,7 @@ impl PopRedelivery<'_> {
         for (to, _) in &copies {
             stats.put(to.stats(stats), 1, 0);
         }
-        broker.held.wake_pop(topic, group);
+        broker.wake_consumers(topic, group);
         Ok(())
     }
 
@@ -573,7 +593,12 @@ impl PopRedelivery<'_> {
                 offset: *offset,
             };
             let mut writer = PopLeaseRecordWriter::default();
-            leases::extend(self.broker, &claim, NOT_COPIED, &mut writer);
+            leases::extend(
+                self.broker,
+                &claim,
+                InvisibleTime::counted(NOT_COPIED),
+                &mut writer,
+            );
             return leases::store(self.broker, &mut writer).map(|_| ());
         }
         found

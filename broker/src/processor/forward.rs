@@ -132,7 +132,8 @@ fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<For
         | code::SEND_MESSAGE_V2
         | code::SEND_BATCH_MESSAGE
         | code::END_TRANSACTION
-        | code::POP_MESSAGE => Some(ForwardPolicy::Always),
+        | code::POP_MESSAGE
+        | code::POP_LITE_MESSAGE => Some(ForwardPolicy::Always),
         code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
             Some(ForwardPolicy::AlsoWithFixedRoles)
         }
@@ -224,7 +225,7 @@ fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
                     .with_ext("suggestWhichBrokerId", "0"),
             )
         }
-        code::POP_MESSAGE => Some(
+        code::POP_MESSAGE | code::POP_LITE_MESSAGE => Some(
             RemotingCommand::response(response_code::POLLING_TIMEOUT)
                 .with_header(&PopMessageResponseHeader::default()),
         ),

@@ -178,6 +178,7 @@ fn delete_group(broker: &BrokerState, name: &str, offsets: bool) -> Result<(), R
                 .flat_map(|topic| pop_retry_topics(broker, name, topic)),
         )?;
     }
+    broker.lite.remove_clients(|key, _| key.group == name);
     let agreement = &broker.metadata.agreement;
     let now = agreement.current_version();
     broker.metadata.groups.delete(name, offsets)?;

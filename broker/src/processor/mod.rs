@@ -16,6 +16,7 @@ mod dledger;
 mod forward;
 mod groups;
 mod handler;
+mod lite_subscription;
 mod maintenance;
 mod pop;
 mod query_message;
@@ -218,7 +219,7 @@ impl RemotingService for RequestDispatcher {
                 &request,
                 out,
             ),
-            code::POP_MESSAGE => {
+            code::POP_MESSAGE | code::POP_LITE_MESSAGE => {
                 pop::pop(
                     &self.context.state,
                     connection,
@@ -323,6 +324,13 @@ fn dispatch(
             let (state, principal) = (Arc::clone(broker), principal.clone());
             serve_blocking(broker, connection, route, request, command, out, move |r| {
                 serve(&state, &principal, r)
+            });
+        }
+        RequestCodeHandler::Subscribing(serve) => {
+            broker.clients.connections.insert(connection);
+            let (state, principal, id) = (Arc::clone(broker), principal.clone(), connection.id());
+            serve_blocking(broker, connection, route, request, command, out, move |r| {
+                serve(&state, id, &principal, r)
             });
         }
         RequestCodeHandler::Commanding(serve) => {

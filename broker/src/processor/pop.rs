@@ -1,6 +1,6 @@
 //! Messages that are popped (5.x): POP_MESSAGE (200050), ACK_MESSAGE (200051), BATCH_ACK_MESSAGE
 //! (200151), CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052), NOTIFICATION (200054),
-//! POLLING_INFO (200055).
+//! POLLING_INFO (200055), POP_LITE_MESSAGE (200070).
 //!
 //! The rules are in [`pop`] and [`leases`]. Acknowledgements of one socket read are stored in one
 //! record.
@@ -25,8 +25,8 @@ use protocol::command::DetachedReplyTarget;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
-    PollingInfoRequestHeader, PollingInfoResponseHeader, PopMessageRequestHeader,
-    PopMessageResponseHeader,
+    PollingInfoRequestHeader, PollingInfoResponseHeader, PopLiteMessageRequestHeader,
+    PopMessageRequestHeader, PopMessageResponseHeader,
 };
 use protocol::message::{MessageRecord, property, records, set_property};
 use protocol::{RemotingCommand, json, request_code, response_code};
@@ -37,7 +37,7 @@ use super::ConnectionState;
 use super::deferred::{self, DeferredReply};
 use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::{Authorized, Principal};
-use crate::messaging::leases::{self, PoppedMessageId};
+use crate::messaging::leases::{self, InvisibleTime, PoppedMessageId};
 use crate::messaging::pop::{
     self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
 };
@@ -56,8 +56,8 @@ const MAX_BITS: usize = 1 << 16;
 /// Limit of the memory for the messages that one batch names: enough for about 100,000.
 const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
-/// Serves POP_MESSAGE. If there is no message in memory, a task of its own waits or reads from
-/// disk.
+/// Serves POP_MESSAGE and POP_LITE_MESSAGE. If there is no message in memory, a task of its own
+/// waits or reads from disk.
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -67,19 +67,17 @@ pub(super) fn pop(
     out: &mut BytesMut,
 ) {
     let config = local.config.get_or_insert_with(|| broker.node.config());
-    let checked = request
-        .header
-        .header()
-        .map_err(RequestError::from)
-        .and_then(|header: PopMessageRequestHeader| {
-            check(
-                broker,
-                config,
-                principal,
-                &header,
-                (connection.id(), &local.quota_slots),
-            )
-        });
+    let checked = read_header(request).and_then(|(header, lite_client)| {
+        let from = (connection.id(), &local.quota_slots);
+        check(
+            broker,
+            config,
+            principal,
+            &header,
+            lite_client.as_deref(),
+            from,
+        )
+    });
     let (job, poll) = match checked {
         Ok(checked) => checked,
         Err(refused) => return refused.write(request, out),
@@ -141,17 +139,43 @@ async fn wait(
     connection.send(&empty_response(&job, code).reply_to(&asked.reply));
 }
 
+/// The header of a pop. One from lite topics is an ordered pop that also names its client.
+fn read_header(
+    request: &RemotingRequestView<'_>,
+) -> Result<(PopMessageRequestHeader, Option<String>), RequestError> {
+    if request.header.code == request_code::POP_MESSAGE {
+        return Ok((request.header.header()?, None));
+    }
+    let lite: PopLiteMessageRequestHeader = request.header.header()?;
+    let header = PopMessageRequestHeader {
+        consumer_group: lite.consumer_group,
+        topic: lite.topic,
+        queue_id: -1,
+        max_msg_nums: lite.max_msg_num,
+        invisible_time: lite.invisible_time,
+        poll_time: lite.poll_time,
+        born_time: lite.born_time,
+        order: Some(true),
+        attempt_id: lite.attempt_id,
+        ..PopMessageRequestHeader::default()
+    };
+    Ok((header, Some(lite.client_id)))
+}
+
 /// Authorizes and checks a pop. Returns it with the time for which it may wait.
 fn check(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
     principal: &Principal,
     header: &PopMessageRequestHeader,
+    lite_client: Option<&str>,
     (connection, quota_slots): (u64, &ConnectionQuotaSlots),
 ) -> Result<(ValidatedPopRequest, Duration), RequestError> {
     let (group, topic) = (&header.consumer_group, &header.topic);
-    let request =
-        principal.authorize(ConsumeRequest::new(request_code::POP_MESSAGE, group, topic))?;
+    let code = lite_client.map_or(request_code::POP_MESSAGE, |_| {
+        request_code::POP_LITE_MESSAGE
+    });
+    let request = principal.authorize(ConsumeRequest::new(code, group, topic))?;
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -185,6 +209,7 @@ fn check(
         from_last: header.init_mode == FROM_LAST,
         attempt: order.then(|| header.attempt_id.as_deref().unwrap_or_default().into()),
         connection,
+        lite_client,
         quota_slots,
     };
     let job = pop_request::validate(broker, config, &request, options)?;
@@ -220,6 +245,10 @@ fn pop_response(
 ) -> Bytes {
     let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
     for part in &popped.parts {
+        if job.lite.is_some() {
+            push_lite_repeats(&mut counts, part);
+            continue;
+        }
         push(
             &mut starts,
             part.queue,
@@ -240,8 +269,8 @@ fn pop_response(
         invisible_time: job.invisible_ms,
         revive_qid: revive_queue_id(job),
         rest_num: popped.rest,
-        start_offset_info: Some(starts),
-        msg_offset_info: Some(offsets),
+        start_offset_info: job.lite.is_none().then_some(starts),
+        msg_offset_info: job.lite.is_none().then_some(offsets),
         order_count_info: Some(counts).filter(|counts| !counts.is_empty()),
     };
     let is_retry = |part: &PoppedQueueBatch| part.queue.source != PopTopicKind::Topic;
@@ -270,6 +299,17 @@ fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
     let source = part.queue.source as u8;
     for (offset, repeats) in part.offsets.iter().zip(&part.repeats) {
         let _ = write!(counts, ";{source} qo{}%{offset} {repeats}", part.queue.id);
+    }
+}
+
+/// The same for a lite topic: exactly one entry for each message.
+fn push_lite_repeats(counts: &mut String, part: &PoppedQueueBatch) {
+    for (at, offset) in part.offsets.iter().enumerate() {
+        let separator = if counts.is_empty() { "" } else { ";" };
+        let _ = match part.repeats.get(at) {
+            Some(repeats @ 1..) => write!(counts, "{separator}0 qo0%{offset} {repeats}"),
+            _ => write!(counts, "{separator}0"),
+        };
     }
 }
 
@@ -311,14 +351,14 @@ fn under_original_topic(
     body
 }
 
-/// An authorized group and topic whose leases are changed.
-type LeaseOwner = Authorized<ConsumeRequest<'static>>;
+/// An authorized group and topic whose leases are changed, and the lite topic that has them.
+type LeaseOwner = (Authorized<ConsumeRequest<'static>>, Option<String>);
 
 /// A request that changes leases.
 enum PopLeaseOperation {
     Acknowledge(Vec<(LeaseOwner, Vec<PoppedMessageId>)>),
     /// With the new invisible time, and the revive queue of the handle.
-    Extend(LeaseOwner, PoppedMessageId, i64, i32),
+    Extend(LeaseOwner, PoppedMessageId, InvisibleTime, i32),
 }
 
 /// Changes of leases that were not stored yet, and the responses that wait for that.
@@ -424,7 +464,7 @@ fn read_work(
     request: &RemotingRequestView<'_>,
 ) -> Result<PopLeaseOperation, RequestError> {
     let code = request.header.code;
-    let (group, stored, queue_id, offset, text, invisible_ms) = match code {
+    let (group, stored, queue_id, offset, text, lite_topic, time) = match code {
         request_code::ACK_MESSAGE => {
             let h: AckMessageRequestHeader = request.header.header()?;
             (
@@ -433,18 +473,23 @@ fn read_work(
                 h.queue_id,
                 h.offset,
                 h.extra_info,
+                h.lite_topic,
                 None,
             )
         }
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
             let h: ChangeInvisibleTimeRequestHeader = request.header.header()?;
-            let time = Some(h.invisible_time);
+            let time = Some(InvisibleTime {
+                ms: h.invisible_time,
+                is_suspended: h.suspend.unwrap_or(false),
+            });
             (
                 h.consumer_group,
                 h.topic,
                 h.queue_id,
                 h.offset,
                 h.extra_info,
+                h.lite_topic,
                 time,
             )
         }
@@ -463,13 +508,13 @@ fn read_work(
         .to_owned();
     let owner = principal.authorize(ConsumeRequest::new(code, group, original))?;
     on_master(broker)?;
-    check_place(
-        broker,
-        &stored,
-        queue_id,
-        offset,
-        invisible_ms.is_some().into(),
-    )?;
+    let lite_topic = lite_topic.filter(|name| !name.is_empty());
+    if lite_topic.is_some() {
+        topic_of(broker, &stored)?;
+    } else {
+        check_place(broker, &stored, queue_id, offset, time.is_some().into())?;
+    }
+    let owner = (owner, lite_topic);
     let handle = handle.map_err(|_| {
         RequestError::system_error(format!("{text:?} is not the handle of a popped message"))
     })?;
@@ -487,7 +532,7 @@ fn read_work(
         batch: if is_ours { handle.batch } else { none },
         offset,
     };
-    Ok(match invisible_ms {
+    Ok(match time {
         Some(time) => PopLeaseOperation::Extend(owner, message, time, handle.revive_queue_id),
         None => PopLeaseOperation::Acknowledge(vec![(owner, vec![message])]),
     })
@@ -572,7 +617,7 @@ fn batch(
             let remark = "too many acknowledgements in one request";
             return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
         }
-        all.push((owner, messages));
+        all.push(((owner, None), messages));
     }
     Ok(all)
 }
@@ -588,17 +633,21 @@ impl PopLeaseOperation {
     ) -> SendAckPayload {
         match self {
             Self::Acknowledge(all) => {
-                for (owner, messages) in all {
-                    leases::acknowledge_all(broker, owner, messages, writer, |_| {});
+                for ((owner, lite_topic), messages) in all {
+                    let lite_topic = lite_topic.as_deref();
+                    leases::acknowledge_all(broker, owner, lite_topic, messages, writer, |_| {});
                 }
                 SendAckPayload::Done
             }
-            Self::Extend(owner, message, time, revive_queue_id) => {
-                let new = leases::change_invisible_time(broker, owner, *message, *time, writer);
+            Self::Extend((owner, lite_topic), message, time, revive_queue_id) => {
+                let lite_topic = lite_topic.as_deref();
+                let new = leases::change_invisible_time(
+                    broker, owner, lite_topic, *message, *time, writer,
+                );
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
                     pop_time: new.map_or_else(now, |id| id.pop_time),
-                    invisible_time: *time,
+                    invisible_time: time.ms,
                     revive_qid: *revive_queue_id,
                 };
                 let response = RemotingCommand::response(response_code::SUCCESS)

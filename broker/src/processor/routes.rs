@@ -18,8 +18,9 @@ use super::access::{self, RequiredPermission};
 use super::handler::{RequestError, RequestHandlerResult};
 use super::{
     accounts, assignment, client_manage, cold_data, config, connections, consumer_manage,
-    consumption, dledger, groups, maintenance, pop, query_message, recall, relay, reply,
-    reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread, users,
+    consumption, dledger, groups, lite_subscription, maintenance, pop, query_message, recall,
+    relay, reply, reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread,
+    users,
 };
 use crate::authorization::Principal;
 use crate::context::BrokerServices;
@@ -47,6 +48,9 @@ pub(super) enum RequestCodeHandler {
     Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that authorize what they decode or read.
     Authorizing(fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult),
+    /// Like `Authorizing`, and the broker may later send requests over the connection, whose id the
+    /// function gets.
+    Subscribing(fn(&Arc<BrokerState>, u64, &Principal, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that need more of the broker than its state, for example the
     /// Raft group.
     Commanding(fn(&Arc<BrokerServices>, &RemotingCommand) -> RequestHandlerResult),
@@ -602,6 +606,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     })
     .forward(ForwardPolicy::Read)
     .needs(RequiredPermission::TYPED),
+    RequestDispatchEntry::new(
+        code::LITE_SUBSCRIPTION_CTL,
+        RequestCodeHandler::Subscribing(lite_subscription::change_lite_subscriptions),
+    )
+    .forward(ForwardPolicy::Always)
+    .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),
 ];
@@ -616,7 +626,7 @@ pub(super) fn needs(request: i32) -> RequiredPermission {
 }
 
 /// The codes that `RequestDispatcher::request` serves without a row here.
-pub const SERVED_DIRECTLY: [i32; 10] = [
+pub const SERVED_DIRECTLY: [i32; 11] = [
     code::SEND_MESSAGE,
     code::SEND_MESSAGE_V2,
     code::SEND_BATCH_MESSAGE,
@@ -624,6 +634,7 @@ pub const SERVED_DIRECTLY: [i32; 10] = [
     code::LITE_PULL_MESSAGE,
     code::END_TRANSACTION,
     code::POP_MESSAGE,
+    code::POP_LITE_MESSAGE,
     code::ACK_MESSAGE,
     code::CHANGE_MESSAGE_INVISIBLETIME,
     code::BATCH_ACK_MESSAGE,
@@ -673,6 +684,8 @@ mod tests {
         (code::PULL_MESSAGE, "TG"),
         (code::LITE_PULL_MESSAGE, "TG"),
         (code::POP_MESSAGE, "TG"),
+        (code::POP_LITE_MESSAGE, "TG"),
+        (code::LITE_SUBSCRIPTION_CTL, "TG"),
         (code::PEEK_MESSAGE, "TG"),
         (code::ACK_MESSAGE, "TG"),
         (code::BATCH_ACK_MESSAGE, "TG"),
@@ -733,7 +746,7 @@ mod tests {
             .with_ext(if letter { "b" } else { "topic" }, topic)
             .with_ext("consumerGroup", group)
             .with_body(format!(
-                r#"{{"clientID":"c","clientId":"c","topic":"{topic}","consumerGroup":"{group}","mqSet":[{queue}],"acks":[{{"t":"{topic}","c":"{group}"}}],"consumerDataSet":[{{"groupName":"{group}","subscriptionDataSet":[{{"topic":"{topic}"}}]}}]}}"#
+                r#"{{"clientID":"c","clientId":"c","topic":"{topic}","consumerGroup":"{group}","mqSet":[{queue}],"subscriptionSet":[{{"topic":"{topic}","group":"{group}"}}],"acks":[{{"t":"{topic}","c":"{group}"}}],"consumerDataSet":[{{"groupName":"{group}","subscriptionDataSet":[{{"topic":"{topic}"}}]}}]}}"#
             ))
     }
 
@@ -857,7 +870,8 @@ mod tests {
     fn with_required_fields(mut request: RemotingCommand) -> RemotingCommand {
         let group = request.ext("consumerGroup").unwrap_or("own").to_owned();
         let fields = "e queueId offset extraInfo maxMsgNums invisibleTime pollTime bornTime initMode \
-            producerGroup tranStateTableOffset commitLogOffset commitOrRollback queueOffset sysFlag";
+            producerGroup tranStateTableOffset commitLogOffset commitOrRollback queueOffset sysFlag \
+            clientId maxMsgNum";
         for (name, value) in fields
             .split(' ')
             .map(|name| (name, "0"))

@@ -221,6 +221,7 @@ pub(super) fn delete_topics(
     let now = agreement.current_version();
     for topic in topics {
         broker.metadata.topics.delete(&topic)?;
+        broker.lite.remove_clients(|key, _| key.parent == topic);
         if !agreement.is_shared() {
             broker
                 .purge_topic(&topic, None)

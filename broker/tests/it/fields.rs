@@ -215,6 +215,16 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         code::DLEDGER_TRANSFER_LEADERSHIP => &[("targetId", "n1")],
         code::DLEDGER_ADD_MEMBER => &[("id", "n9"), ("address", "127.0.0.1:1")],
         code::DLEDGER_REMOVE_MEMBER => &[("id", "n9")],
+        code::POP_LITE_MESSAGE => &[
+            ("clientId", "c"),
+            ("consumerGroup", "G"),
+            ("topic", "T"),
+            ("maxMsgNum", "1"),
+            ("invisibleTime", "60000"),
+            ("pollTime", "0"),
+            ("bornTime", "0"),
+        ],
+        code::LITE_SUBSCRIPTION_CTL => &[],
         code::POP_MESSAGE => &[
             ("consumerGroup", "G"),
             ("topic", "T"),
@@ -317,6 +327,9 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         }
         code::LOCK_BATCH_MQ | code::UNLOCK_BATCH_MQ => {
             r#"{"clientId":"c","consumerGroup":"G","mqSet":[{"brokerName":"b","queueId":0,"topic":"T"}]}"#
+        }
+        code::LITE_SUBSCRIPTION_CTL => {
+            r#"{"subscriptionSet":[{"action":"PARTIAL_ADD","clientId":"c","group":"G","topic":"T","liteTopicSet":["a"]}]}"#
         }
         code::QUERY_ASSIGNMENT => {
             r#"{"clientId":"c","consumerGroup":"G","messageModel":"CLUSTERING","strategyName":"AVG","topic":"T"}"#

@@ -55,6 +55,9 @@ pub trait ClientSession: Send + Sync {
     /// asked.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
+    /// Tells a consumer that another one has taken over this lite topic, if it can be reached.
+    fn notify_unsubscribe_lite(&self, lite_topic: String);
+
     /// Ends the session.
     fn close(&self);
 }

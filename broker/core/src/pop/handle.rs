@@ -25,6 +25,8 @@ pub struct ReceiptHandle {
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
     pub offset: i64,
+    /// The lite topic that has this queue. Only gRPC clients get it, as a last field behind a `$`.
+    pub lite_topic: Option<Box<str>>,
 }
 
 impl ReceiptHandle {
@@ -45,12 +47,16 @@ impl fmt::Display for ReceiptHandle {
             queue: PopQueueId { source, id },
             broker_name,
             offset,
+            lite_topic,
         } = self;
         let source = *source as u8;
         write!(
             f,
             "{start} {pop_time} {invisible_ms} {revive_queue_id} {source} {broker_name} {id} {offset}"
-        )
+        )?;
+        lite_topic
+            .as_ref()
+            .map_or(Ok(()), |name| write!(f, " ${name}"))
     }
 }
 
@@ -89,6 +95,9 @@ impl FromStr for ReceiptHandle {
             queue: PopQueueId { source, id },
             broker_name,
             offset: next(parts)?,
+            lite_topic: parts
+                .next()
+                .and_then(|last| Some(last.strip_prefix('$')?.into())),
         })
     }
 }

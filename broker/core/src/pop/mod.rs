@@ -26,6 +26,9 @@ use tokio::sync::watch;
 
 use self::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
 
+/// A change with this name in the place of the topic clears the group's leases in all lite topics.
+pub const ALL_LITE_TOPICS: &str = protocol::lite::QUEUE_PREFIX;
+
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -72,7 +75,15 @@ pub struct PopQueueId {
     pub id: i32,
 }
 
-/// What one group has popped from one topic.
+impl PopQueueId {
+    /// The only queue of a lite topic.
+    pub const LITE: Self = Self {
+        source: PopTopicKind::Topic,
+        id: 0,
+    };
+}
+
+/// What one group has popped from one topic, or from the queue of one lite topic.
 #[derive(Debug)]
 pub struct GroupTopicPopLeases {
     /// The consumer group.
@@ -95,6 +106,13 @@ pub struct PopLeaseQueues {
     pub asked: Option<Duration>,
     /// Set when this book is no longer used.
     closed: bool,
+}
+
+impl PopLeaseQueues {
+    /// Whether [`QueuePopLeases::is_idle`] holds for all queues.
+    pub fn is_idle(&self) -> bool {
+        self.queues.values().all(QueuePopLeases::is_idle)
+    }
 }
 
 impl GroupTopicPopLeases {
@@ -135,6 +153,11 @@ impl PopLeaseTableLoader {
         mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
     ) -> Result<(), record::MalformedPopLeaseRecord> {
         record::read(body, |group, topic, queue, change| {
+            if topic == ALL_LITE_TOPICS {
+                self.0
+                    .retain(|(of, topic), _| **of != *group || !topic.starts_with(ALL_LITE_TOPICS));
+                return;
+            }
             if !applies(group, topic, queue) {
                 return;
             }
@@ -250,6 +273,13 @@ impl PopLeaseTable {
                     table.remove(&consumption.group);
                 }
             }
+        }
+    }
+
+    /// [`Self::remove_if`] no message is on lease.
+    pub fn remove_if_idle(&self, consumption: &GroupTopicPopLeases) {
+        if consumption.lock().is_some_and(|book| book.is_idle()) {
+            self.remove_if(consumption, PopLeaseQueues::is_idle);
         }
     }
 

@@ -38,6 +38,8 @@ pub struct LeasedPopBatch {
     pub order: Option<Box<OrderedPopBatchInfo>>,
     /// Set if the broker renews the lease for this consumer.
     pub holder: Option<PopLeaseHolder>,
+    /// The consumer has put the messages off, so their next delivery counts as the same attempt.
+    pub is_suspended: bool,
 }
 
 /// What a batch of an ordered queue has in addition.
@@ -71,6 +73,7 @@ impl LeasedPopBatch {
             distances: if follow { Box::default() } else { distances },
             order: order.map(Box::new),
             holder: None,
+            is_suspended: false,
         })
     }
 
@@ -293,6 +296,48 @@ impl QueuePopLeases {
         Some((new, [released, leased]))
     }
 
+    /// [`Self::extend`], and the next delivery counts as the same attempt.
+    pub fn suspend(
+        &self,
+        id: PopBatchId,
+        offset: i64,
+        times: (i64, i64),
+    ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
+        let (new, mut changes) = self.extend(id, offset, times)?;
+        if let [_, PopLeaseChange::Leased { batch, .. }] = &mut changes {
+            batch.is_suspended = true;
+        }
+        Some((new, changes))
+    }
+
+    /// Whether [`Self::suspend`] has made this batch.
+    pub fn is_suspended(&self, id: PopBatchId) -> bool {
+        self.batches
+            .get(&id)
+            .is_some_and(|batch| batch.is_suspended)
+    }
+
+    /// The batch with this message that was handed out at this time.
+    pub fn batch_of(&self, pop_time: i64, offset: i64) -> Option<PopBatchId> {
+        let mut batches = self.batches.iter();
+        let found = batches
+            .find(|(id, batch)| id.pop_time == pop_time && batch.bit(id.start, offset).is_some());
+        found.map(|(id, _)| *id)
+    }
+
+    /// Whether a lease has not ended yet.
+    pub fn is_taken(&self, now: i64) -> bool {
+        self.batches.values().any(|batch| batch.until > now)
+    }
+
+    /// Makes [`Self::expired`] report each lease that has not ended yet, also if it has done so
+    /// before. Returns when the next one ends.
+    pub fn watch_expiry(&mut self, now: i64) -> Option<i64> {
+        let open = self.batches.iter().filter(|(_, batch)| batch.until > now);
+        self.due.extend(open.map(|(id, batch)| (batch.until, *id)));
+        self.next_expiry()
+    }
+
     /// Changes the end of the leases of a whole batch and its holder. The batch keeps its id.
     /// Returns `None` if it is completely acknowledged.
     pub fn renew(
@@ -319,7 +364,7 @@ impl QueuePopLeases {
         if self.batches.is_empty() {
             return OrderedPopDecision::Next(self.next);
         }
-        let is_taken = self.batches.values().any(|batch| batch.until > now);
+        let is_taken = self.is_taken(now);
         let repeats = |batch: &LeasedPopBatch| {
             let order = batch.order.as_deref();
             !attempt.is_empty() && order.is_some_and(|order| *order.attempt == *attempt)
@@ -327,13 +372,13 @@ impl QueuePopLeases {
         if is_taken && !self.batches.values().any(repeats) {
             return OrderedPopDecision::Taken;
         }
-        let more = u16::from(!is_taken);
         let mut messages: Vec<(i64, u16)> = self
             .batches
             .iter()
             .flat_map(|(id, batch)| {
                 let messages = batch.messages(id.start);
-                messages.map(|(bit, at)| (at, batch.repeats(bit).saturating_add(more)))
+                let more = u16::from(!is_taken && !batch.is_suspended);
+                messages.map(move |(bit, at)| (at, batch.repeats(bit).saturating_add(more)))
             })
             .collect();
         messages.sort_unstable();
@@ -350,7 +395,7 @@ impl QueuePopLeases {
     ) -> impl Iterator<Item = (PopBatchId, Vec<i64>)> {
         self.batches
             .iter()
-            .filter(move |(_, batch)| batch.until <= now)
+            .filter(move |(_, batch)| batch.until <= now && !batch.is_suspended)
             .filter_map(move |(id, batch)| {
                 let offsets: Vec<i64> = batch
                     .messages(id.start)

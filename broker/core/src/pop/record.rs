@@ -17,8 +17,8 @@
 //! Numbers are big-endian.
 //!
 //! The holder of a batch is written before it, as a change of kind 3 without messages whose start
-//! is the holder. Earlier versions refuse a record with an unknown kind, but this changes nothing
-//! for them.
+//! is the holder. Its pop time is 1 if the batch is suspended. Earlier versions refuse a record
+//! with an unknown kind, but this changes nothing for them.
 
 use std::num::NonZeroU64;
 
@@ -62,11 +62,13 @@ impl PopLeaseRecordWriter {
     /// Appends a change.
     pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
         if let PopLeaseChange::Leased { batch, .. } = change
-            && let Some(holder) = batch.holder
+            && (batch.holder.is_some() || batch.is_suspended)
         {
             let id = PopBatchId {
-                start: holder.0.get().cast_signed(),
-                pop_time: 0,
+                start: batch
+                    .holder
+                    .map_or(0, |holder| holder.0.get().cast_signed()),
+                pop_time: batch.is_suspended.into(),
             };
             self.push(
                 group,
@@ -156,7 +158,7 @@ pub fn read(
         return Err(MalformedPopLeaseRecord);
     }
     let (mut group, mut topic) = ("", "");
-    let mut holder = None;
+    let mut prefix = None;
     while !fields.0.is_empty() {
         if fields.byte()? == 1 {
             group = fields.name()?;
@@ -173,7 +175,7 @@ pub fn read(
             0 => PopLeaseChange::Restarted {
                 next: fields.long()?,
             },
-            kind @ (1 | 2) => fields.leased(kind == 2, holder.take())?,
+            kind @ (1 | 2) => fields.leased(kind == 2, prefix.take())?,
             3 => PopLeaseChange::Released {
                 id: fields.id()?,
                 messages: u32::from_be_bytes(fields.array()?),
@@ -181,9 +183,7 @@ pub fn read(
             _ => return Err(MalformedPopLeaseRecord),
         };
         match change {
-            PopLeaseChange::Released { id, messages: 0 } => {
-                holder = NonZeroU64::new(id.start.cast_unsigned()).map(PopLeaseHolder);
-            }
+            PopLeaseChange::Released { id, messages: 0 } => prefix = Some(id),
             change => take(group, topic, PopQueueId { source, id }, change),
         }
     }
@@ -239,10 +239,11 @@ impl<'a> PopLeaseRecordReader<'a> {
         (0..count).map(|_| entry(self)).collect()
     }
 
+    /// `prefix` is the id in the change without messages before this one.
     fn leased(
         &mut self,
         is_ordered: bool,
-        holder: Option<PopLeaseHolder>,
+        prefix: Option<PopBatchId>,
     ) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
         let id = self.id()?;
         let until = self.long()?;
@@ -267,7 +268,10 @@ impl<'a> PopLeaseRecordReader<'a> {
             open,
             distances,
             order,
-            holder,
+            holder: prefix
+                .and_then(|id| NonZeroU64::new(id.start.cast_unsigned()))
+                .map(PopLeaseHolder),
+            is_suspended: prefix.is_some_and(|id| id.pop_time == 1),
         };
         Ok(PopLeaseChange::Leased { id, batch, next })
     }

@@ -35,6 +35,7 @@ use self::record::StateRecordKind;
 pub use self::record::{DeliveryProgress, StateRecordError};
 pub use self::user_cipher::UserCipher;
 use crate::client::rebalance_lock::RebalanceLockManager;
+use crate::lite::LiteSubscriptionTable;
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::topic::STATE_TOPIC;
@@ -76,6 +77,7 @@ pub struct StateLog {
     metadata: OnceLock<LoggedMetadata>,
     /// Empty with fixed roles.
     locks: OnceLock<Arc<RebalanceLockManager>>,
+    lite: Arc<LiteSubscriptionTable>,
 }
 
 #[derive(Default)]
@@ -138,6 +140,7 @@ impl StateLog {
     ) -> Self {
         offsets.set_role(false);
         Self {
+            lite: Arc::new(LiteSubscriptionTable::new(Arc::clone(&clock))),
             store,
             offsets,
             request_modes,
@@ -173,6 +176,11 @@ impl StateLog {
     /// Makes the locks of ordered consumers a part of the state. Only the first call has an effect.
     pub fn include_locks(&self, locks: Arc<RebalanceLockManager>) {
         let _ = self.locks.set(locks);
+    }
+
+    /// The subscriptions to lite topics, which are a part of the state.
+    pub fn lite_subscriptions(&self) -> &Arc<LiteSubscriptionTable> {
+        &self.lite
     }
 
     /// Whether the state follows from the log. Does not block.

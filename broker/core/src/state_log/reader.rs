@@ -228,6 +228,7 @@ impl StateLog {
         }
         self.offsets.replace_from_log(&update.offsets);
         self.request_modes.replace(update.request_modes);
+        self.lite.apply_logged(&update.lite, true);
         if let Some(locks) = self.locks.get() {
             locks.apply(update.locks, true, self.clock.monotonic());
         }
@@ -264,6 +265,7 @@ impl StateLog {
             metadata.apply(update.metadata);
         }
         self.offsets.update_from_log(&update.offsets);
+        self.lite.apply_logged(&update.lite, false);
         for mode in update.request_modes {
             self.request_modes.set(mode);
         }

@@ -10,6 +10,7 @@ use store::TimerProgress;
 
 use super::interrupted::DeliveryIntent;
 use crate::client::rebalance_lock::QueueLockRow;
+use crate::lite::LiteSubscriptionRow;
 use crate::metadata::committer::MetadataChangeBatch;
 use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
 
@@ -87,6 +88,9 @@ pub(super) enum StateRow {
         /// See [`StateRow::of_locks`].
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         locks: Vec<QueueLockRow>,
+        /// Subscriptions to lite topics, which are here for the same reason.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lite: Option<LiteSubscriptionRow>,
     },
     /// The last row of a snapshot.
     SnapshotEnd {
@@ -105,7 +109,17 @@ impl StateRow {
             topic: String::new(),
             ends: Vec::new(),
             locks: vec![lock.clone()],
+            lite: None,
         })
+    }
+
+    pub(super) fn of_lite_subscriptions(row: LiteSubscriptionRow) -> Self {
+        Self::QueueEnds {
+            topic: String::new(),
+            ends: Vec::new(),
+            locks: Vec::new(),
+            lite: Some(row),
+        }
     }
 
     /// Whether this is a deletion or a reset. It ends what was committed to a slave before the
@@ -232,6 +246,8 @@ pub(super) struct StateUpdate {
     pub(super) request_modes: Vec<SetMessageRequestModeRequestBody>,
     /// Changes of locks, in their order.
     pub(super) locks: Vec<QueueLockRow>,
+    /// Changes of subscriptions to lite topics, in their order.
+    pub(super) lite: Vec<LiteSubscriptionRow>,
     pub(super) progress: DeliveryProgress,
     /// The last row, if it begins a batch of due messages.
     pub(super) open_delivery: Option<DeliveryIntent>,
@@ -304,7 +320,13 @@ impl StateUpdate {
                     .retain(|mode| mode.consumer_group != group);
                 self.deleted_groups.push((group, offsets));
             }
-            StateRow::QueueEnds { topic, ends, locks } => {
+            StateRow::QueueEnds {
+                topic,
+                ends,
+                locks,
+                lite,
+            } => {
+                self.lite.extend(lite);
                 self.locks.extend(locks);
                 self.queue_ends.entry(topic).or_default().extend(ends);
             }

@@ -251,6 +251,7 @@ impl StateLog {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
             || self.locks.get().is_some_and(|locks| locks.has_unlogged())
+            || self.lite.has_unlogged()
             || inner.progress != inner.logged_progress;
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
@@ -258,11 +259,16 @@ impl StateLog {
         self.prepare_append(inner)?;
         // A consumer commits its offset before it unlocks its queue.
         let locks = self.locks.get().map(|all| (all, all.take_unlogged()));
+        // A subscription follows the offset at which it begins.
+        let lite = self.lite.take_unlogged();
+        let has_lite = !lite.is_empty();
         let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
         let mut rows = inner.progress.rows_since(&inner.logged_progress);
         rows.extend(offsets.iter().cloned().map(StateRow::Offsets));
         rows.extend(locks.iter().flat_map(|(_, rows)| StateRow::of_locks(rows)));
+        rows.extend(lite.into_iter().map(StateRow::of_lite_subscriptions));
         if let Err(error) = self.write_rows(inner, rows) {
+            inner.needs_snapshot |= has_lite;
             if let Some((all, rows)) = &locks {
                 all.restore_unlogged(rows);
             }
@@ -363,6 +369,8 @@ impl StateLog {
         if let Some(locks) = self.locks.get() {
             rows.extend(StateRow::of_locks(&locks.rows()));
         }
+        let lite = self.lite.snapshot_rows();
+        rows.extend(lite.into_iter().map(StateRow::of_lite_subscriptions));
         for (topic, queue_ids) in self.store.queues() {
             let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
             let ends: Vec<(i32, Option<i64>)> = queue_ids
@@ -374,6 +382,7 @@ impl StateLog {
                 topic: topic.clone(),
                 ends: ends.to_vec(),
                 locks: Vec::new(),
+                lite: None,
             }));
         }
         let queue = self.store.find_queue(STATE_TOPIC, 0);

@@ -1,0 +1,797 @@
+//! Subscriptions to lite topics, and for each client the lite topics that may have messages for it.
+//!
+//! Every change of the subscriptions is a list of rows, which also go into the state log. So slaves
+//! and followers have the same table.
+//!
+//! Offsets and leases alone decide what a pop gets. A *ready list* only says where to look.
+//! Invariant: a lite topic from which a group could pop is in the ready list of each of its
+//! subscribers there, or a pop of that subscriber is looking at it. So whatever may make a lite
+//! topic ready marks it afterwards, and a pop takes it from the list before it looks.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use protocol::lite::{LiteSubscriptionAction, parse_queue_name};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use store::{Clock, MessageArrival};
+
+use crate::longpolling::PullRequestHoldService;
+
+/// Most clients in the table. One without subscriptions counts for no other limit.
+const MAX_CLIENTS: usize = 100_000;
+/// Most names in a row, so that a long list can be split between records of the log.
+const NAMES_PER_ROW: usize = 32;
+
+/// A client of a group that consumes the lite topics of a parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LiteClientKey<'a> {
+    /// The parent topic.
+    pub parent: &'a str,
+    /// The consumer group.
+    pub group: &'a str,
+    /// The client's id, which is not empty.
+    pub client: &'a str,
+}
+
+impl LiteClientKey<'_> {
+    /// What the client's pops wait for, in the place of a topic. No topic has such a name.
+    pub fn waiting_name(&self, is_wildcard: bool) -> String {
+        waiting_name(self.parent, if is_wildcard { "" } else { self.client })
+    }
+}
+
+/// `client` is empty for the list that the clients of a wildcard group share.
+fn waiting_name(parent: &str, client: &str) -> String {
+    [parent, "$", client].concat()
+}
+
+/// What a client has to do with a lite topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum LiteSubscriptionState {
+    Subscribed,
+    /// Another client has taken it over, and this one may not know that yet.
+    Evicted,
+    Ended,
+}
+
+/// The state of some subscriptions of one client, as the state log has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LiteSubscriptionRow {
+    parent: String,
+    group: String,
+    client: String,
+    state: LiteSubscriptionState,
+    lite_topics: Vec<String>,
+}
+
+impl LiteSubscriptionRow {
+    fn all(
+        key: LiteClientKey<'_>,
+        state: LiteSubscriptionState,
+        names: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Vec<Self> {
+        let names: Vec<String> = names.into_iter().map(|name| name.as_ref().into()).collect();
+        let row = |names: &[String]| Self {
+            parent: key.parent.into(),
+            group: key.group.into(),
+            client: key.client.into(),
+            state,
+            lite_topics: names.to_vec(),
+        };
+        names.chunks(NAMES_PER_ROW).map(row).collect()
+    }
+
+    fn key(&self) -> LiteClientKey<'_> {
+        LiteClientKey {
+            parent: &self.parent,
+            group: &self.group,
+            client: &self.client,
+        }
+    }
+}
+
+/// The settings that decide about a change of subscriptions.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LiteSubscriptionRules {
+    /// A client that subscribes replaces the other subscribers of its group.
+    pub is_exclusive: bool,
+    /// Most subscriptions of the client.
+    pub client_quota: usize,
+    /// Most subscriptions of all clients.
+    pub broker_quota: usize,
+}
+
+/// Why subscriptions were refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LiteQuotaExceeded {
+    /// See [`LiteSubscriptionRules::client_quota`].
+    #[error("a client of this group may subscribe to {0} lite topics (lite.sub.client.quota)")]
+    Client(usize),
+    /// See [`LiteSubscriptionRules::broker_quota`].
+    #[error("this broker takes {0} subscriptions to lite topics (maxLiteSubscriptionCount)")]
+    Broker(usize),
+    /// The table has no room for another client.
+    #[error("this broker takes {MAX_CLIENTS} clients of lite topics")]
+    Clients,
+}
+
+/// A client must be told that it has lost a lite topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiteEviction {
+    /// The client.
+    pub client: Arc<str>,
+    /// Its connection or session; 0 if that is not known.
+    pub connection: u64,
+    /// The lite topic.
+    pub lite_topic: String,
+}
+
+/// What a change of subscriptions has done.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LiteSubscriptionOutcome {
+    /// Whether the state log gets a row.
+    pub is_changed: bool,
+    /// Lite topics to which the client no longer subscribes.
+    pub removed: Vec<String>,
+    /// Clients that have lost a lite topic now, or have missed an earlier notice.
+    pub evictions: Vec<LiteEviction>,
+}
+
+/// What tools show of a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiteClientInfo {
+    /// Time of its last pop or change of subscriptions, in ms since 1970.
+    pub last_access_ms: i64,
+    /// When it last got messages, in ms since 1970.
+    pub last_consume_ms: Option<i64>,
+    /// Names of its lite topics, sorted.
+    pub lite_topics: Vec<Arc<str>>,
+}
+
+/// A set of lite topics that are served in rounds, so that none starves.
+#[derive(Debug, Default)]
+struct ReadyList {
+    this_round: BTreeSet<Arc<str>>,
+    next_round: BTreeSet<Arc<str>>,
+}
+
+impl ReadyList {
+    /// Returns whether the name is new.
+    fn insert(&mut self, name: &Arc<str>) -> bool {
+        !self.this_round.contains(name) && self.next_round.insert(Arc::clone(name))
+    }
+
+    fn remove(&mut self, name: &str) {
+        self.this_round.remove(name);
+        self.next_round.remove(name);
+    }
+
+    fn take(&mut self) -> Option<Arc<str>> {
+        if self.this_round.is_empty() {
+            std::mem::swap(&mut self.this_round, &mut self.next_round);
+        }
+        self.this_round.pop_first()
+    }
+
+    fn put_back(&mut self, name: Arc<str>) {
+        self.next_round.remove(&name);
+        self.this_round.insert(name);
+    }
+
+    fn len(&self) -> usize {
+        self.this_round.len() + self.next_round.len()
+    }
+}
+
+#[derive(Debug, Default)]
+struct LiteClient {
+    subscribed: BTreeSet<Arc<str>>,
+    evicted: BTreeSet<Arc<str>>,
+    ready: ReadyList,
+    /// Where notices go; 0 if that is not known.
+    connection: u64,
+    /// On the monotonic clock.
+    last_access: Duration,
+    last_consume: Option<Duration>,
+    /// The attempt that last got messages, and their lite topics.
+    last_attempt: (Box<str>, Vec<Arc<str>>),
+    /// Changes that may still move offsets. The client gets nothing meanwhile.
+    pauses: u32,
+}
+
+/// The ready list of a group that gets all lite topics.
+#[derive(Debug, Default)]
+struct WildcardReadyList {
+    ready: ReadyList,
+    /// Whether a pop has begun to add the lite topics that were ready before.
+    is_scanned: bool,
+}
+
+#[derive(Debug, Default)]
+struct LiteGroup {
+    clients: BTreeMap<Arc<str>, LiteClient>,
+    /// The clients of each lite topic.
+    subscribers: HashMap<Arc<str>, SmallVec<[Arc<str>; 1]>>,
+    wildcard: Option<WildcardReadyList>,
+}
+
+impl LiteGroup {
+    /// Calls `wake` with each client whose list gets the name; with an empty id for a wildcard.
+    fn mark_ready(&mut self, name: &str, mut wake: impl FnMut(&str)) {
+        if let Some(wildcard) = &mut self.wildcard
+            && wildcard.ready.insert(&name.into())
+        {
+            wake("");
+        }
+        let Some((name, ids)) = self.subscribers.get_key_value(name) else {
+            return;
+        };
+        for id in ids {
+            let client = self.clients.get_mut(id);
+            if client.is_some_and(|client| client.ready.insert(name)) {
+                wake(id);
+            }
+        }
+    }
+}
+
+/// Sorted, so that the same requests always lead to the same log.
+type LiteGroupsByParent = BTreeMap<Box<str>, BTreeMap<Box<str>, LiteGroup>>;
+
+#[derive(Debug, Default)]
+struct LiteSubscriptions {
+    parents: LiteGroupsByParent,
+    clients: usize,
+    subscriptions: usize,
+    evictions: usize,
+    /// On a master: changes that the state log does not have yet, in their order.
+    unlogged: Vec<LiteSubscriptionRow>,
+}
+
+impl LiteSubscriptions {
+    fn group(&self, parent: &str, group: &str) -> Option<&LiteGroup> {
+        self.parents.get(parent)?.get(group)
+    }
+
+    fn group_mut(&mut self, parent: &str, group: &str) -> Option<&mut LiteGroup> {
+        self.parents.get_mut(parent)?.get_mut(group)
+    }
+
+    fn client(&self, key: LiteClientKey<'_>) -> Option<&LiteClient> {
+        self.group(key.parent, key.group)?.clients.get(key.client)
+    }
+
+    fn client_mut(&mut self, key: LiteClientKey<'_>) -> Option<&mut LiteClient> {
+        let group = self.group_mut(key.parent, key.group)?;
+        group.clients.get_mut(key.client)
+    }
+
+    fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClient)> {
+        self.parents.iter().flat_map(|(parent, groups)| {
+            groups.iter().flat_map(move |(group, members)| {
+                members.clients.iter().map(move |(client, state)| {
+                    let key = LiteClientKey {
+                        parent,
+                        group,
+                        client,
+                    };
+                    (key, state)
+                })
+            })
+        })
+    }
+
+    /// Adds the client if it is missing.
+    fn insert_client(&mut self, key: LiteClientKey<'_>) {
+        if self.client(key).is_none() {
+            let groups = self.parents.entry(key.parent.into()).or_default();
+            let clients = &mut groups.entry(key.group.into()).or_default().clients;
+            clients.insert(key.client.into(), LiteClient::default());
+            self.clients += 1;
+        }
+    }
+
+    fn has_room_for(&self, key: LiteClientKey<'_>) -> bool {
+        self.clients < MAX_CLIENTS || self.client(key).is_some()
+    }
+
+    fn remove_client_if_empty(&mut self, key: LiteClientKey<'_>) -> Option<()> {
+        let groups = self.parents.get_mut(key.parent)?;
+        let clients = &mut groups.get_mut(key.group)?.clients;
+        let client = clients.get(key.client)?;
+        if client.subscribed.is_empty() && client.evicted.is_empty() {
+            clients.remove(key.client);
+            self.clients -= 1;
+        }
+        if clients.is_empty() {
+            groups.remove(key.group);
+        }
+        if groups.is_empty() {
+            self.parents.remove(key.parent);
+        }
+        Some(())
+    }
+
+    fn apply(&mut self, row: &LiteSubscriptionRow) -> Option<()> {
+        let key = row.key();
+        self.insert_client(key);
+        let group = self.parents.get_mut(key.parent)?.get_mut(key.group)?;
+        let id = Arc::clone(group.clients.get_key_value(key.client)?.0);
+        let client = group.clients.get_mut(key.client)?;
+        for name in &row.lite_topics {
+            let known = group.subscribers.get_key_value(name.as_str());
+            let name = known.map_or_else(|| name.as_str().into(), |(name, _)| Arc::clone(name));
+            if row.state == LiteSubscriptionState::Evicted {
+                self.evictions += usize::from(client.evicted.insert(Arc::clone(&name)));
+            } else {
+                self.evictions -= usize::from(client.evicted.remove(&name));
+            }
+            if row.state == LiteSubscriptionState::Subscribed {
+                if client.subscribed.insert(Arc::clone(&name)) {
+                    self.subscriptions += 1;
+                    client.ready.insert(&name);
+                    let ids = group.subscribers.entry(name).or_default();
+                    ids.push(Arc::clone(&id));
+                }
+            } else if client.subscribed.remove(&name) {
+                self.subscriptions -= 1;
+                client.ready.remove(&name);
+                let ids = group.subscribers.get_mut(&name)?;
+                ids.retain(|other| *other != id);
+                if ids.is_empty() {
+                    group.subscribers.remove(&name);
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// Carries out changes of the master.
+    fn commit(&mut self, rows: Vec<LiteSubscriptionRow>) {
+        for row in rows {
+            self.apply(&row);
+            self.unlogged.push(row);
+        }
+    }
+
+    /// Decides what a request changes.
+    fn plan(
+        &self,
+        key: LiteClientKey<'_>,
+        action: LiteSubscriptionAction,
+        names: &BTreeSet<String>,
+        rules: LiteSubscriptionRules,
+    ) -> Result<(Vec<LiteSubscriptionRow>, LiteSubscriptionOutcome), LiteQuotaExceeded> {
+        use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
+        use LiteSubscriptionState::{Ended, Evicted, Subscribed};
+        let unknown = LiteClient::default();
+        let client = self.client(key).unwrap_or(&unknown);
+        let known = client.subscribed.iter().chain(&client.evicted);
+        let known = known.map(|name| &**name);
+        let named = names.iter().map(String::as_str);
+        let ended: Vec<&str> = match action {
+            PartialAdd => Vec::new(),
+            PartialRemove => named
+                .clone()
+                .filter(|name| client.subscribed.contains(*name) || client.evicted.contains(*name))
+                .collect(),
+            CompleteAdd => known.filter(|name| !names.contains(*name)).collect(),
+            CompleteRemove => known.collect(),
+        };
+        let (mut added, mut outcome) = (Vec::new(), LiteSubscriptionOutcome::default());
+        let group = self.group(key.parent, key.group);
+        let (mut rows, mut taken_over) = (LiteSubscriptionRow::all(key, Ended, &ended), 0);
+        for name in named.filter(|_| matches!(action, PartialAdd | CompleteAdd)) {
+            let eviction = |client: Arc<str>, connection| LiteEviction {
+                client,
+                connection,
+                lite_topic: name.to_owned(),
+            };
+            if action == CompleteAdd && rules.is_exclusive && client.evicted.contains(name) {
+                let missed = eviction(key.client.into(), client.connection);
+                outcome.evictions.push(missed);
+                continue;
+            }
+            if !client.subscribed.contains(name) {
+                added.push(name);
+            }
+            // A complete set replaces nobody, because it does not tell who subscribed last.
+            let Some(group) = group.filter(|_| action == PartialAdd && rules.is_exclusive) else {
+                continue;
+            };
+            let others = group.subscribers.get(name).into_iter().flatten();
+            for other in others.filter(|other| ***other != *key.client) {
+                let connection = group.clients.get(other).map_or(0, |c| c.connection);
+                let has_room = self.evictions + taken_over < rules.broker_quota;
+                let state = if has_room { Evicted } else { Ended };
+                let client = &**other;
+                let other_key = LiteClientKey { client, ..key };
+                rows.extend(LiteSubscriptionRow::all(other_key, state, [name]));
+                outcome.evictions.push(eviction(client.into(), connection));
+                taken_over += 1;
+            }
+        }
+        let removed = ended
+            .iter()
+            .filter(|name| client.subscribed.contains(**name));
+        outcome.removed = removed.map(|name| (*name).to_owned()).collect();
+        // Below a lowered quota, clients keep what they have.
+        let more = added.len().saturating_sub(outcome.removed.len());
+        if more > 0 && client.subscribed.len() + more > rules.client_quota {
+            return Err(LiteQuotaExceeded::Client(rules.client_quota));
+        }
+        if more > taken_over && self.subscriptions + more - taken_over > rules.broker_quota {
+            return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
+        }
+        rows.extend(LiteSubscriptionRow::all(key, Subscribed, added));
+        outcome.is_changed = !rows.is_empty();
+        Ok((rows, outcome))
+    }
+}
+
+/// See the description of this module.
+pub struct LiteSubscriptionTable {
+    table: Mutex<LiteSubscriptions>,
+    /// False while the table is empty, so that new messages need not lock it.
+    is_used: AtomicBool,
+    clock: Arc<dyn Clock>,
+}
+
+impl LiteSubscriptionTable {
+    /// An empty table.
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            table: Mutex::default(),
+            is_used: AtomicBool::new(false),
+            clock,
+        }
+    }
+
+    /// For all changes that may add or remove clients.
+    fn update<T>(&self, change: impl FnOnce(&mut LiteSubscriptions) -> T) -> T {
+        let mut table = self.table.lock();
+        let result = change(&mut table);
+        self.is_used.store(table.clients > 0, Ordering::Relaxed);
+        // The counterpart is in `arrived`.
+        fence(Ordering::SeqCst);
+        result
+    }
+
+    /// Changes the subscriptions of a client. Notices go to `connection` from now on, unless it is
+    /// 0. The client gets no message until [`Self::resume`], so that offsets can be moved first.
+    ///
+    /// # Errors
+    ///
+    /// If a quota would be exceeded. Nothing has changed then.
+    pub fn change(
+        &self,
+        key: LiteClientKey<'_>,
+        action: LiteSubscriptionAction,
+        names: &BTreeSet<String>,
+        rules: LiteSubscriptionRules,
+        connection: u64,
+    ) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
+        self.update(|table| {
+            if !table.has_room_for(key) {
+                return Err(LiteQuotaExceeded::Clients);
+            }
+            if let Some(client) = table.client_mut(key) {
+                client.last_access = self.clock.monotonic();
+            }
+            let (rows, mut outcome) = table.plan(key, action, names, rules)?;
+            table.insert_client(key);
+            table.commit(rows);
+            if let Some(client) = table.client_mut(key) {
+                client.last_access = self.clock.monotonic();
+                client.pauses += 1;
+                if connection != 0 {
+                    client.connection = connection;
+                }
+                for own in &mut outcome.evictions {
+                    if *own.client == *key.client {
+                        own.connection = client.connection;
+                    }
+                }
+            }
+            if action == LiteSubscriptionAction::CompleteRemove {
+                table.remove_client_if_empty(key);
+            }
+            Ok(outcome)
+        })
+    }
+
+    /// Must follow each successful [`Self::change`].
+    pub fn resume(&self, key: LiteClientKey<'_>, held: &PullRequestHoldService) {
+        if let Some(client) = self.table.lock().client_mut(key) {
+            client.pauses = client.pauses.saturating_sub(1);
+        }
+        self.wake_if_ready(key, held);
+    }
+
+    /// Ends all subscriptions of the clients that `is_gone` selects. It also gets the time since
+    /// the client's last request. Only for a master.
+    pub fn remove_clients(&self, is_gone: impl Fn(LiteClientKey<'_>, Duration) -> bool) {
+        let now = self.clock.monotonic();
+        self.update(|table| {
+            let (mut rows, mut gone) = (Vec::new(), Vec::new());
+            for (key, client) in table.all_clients() {
+                if is_gone(key, now.saturating_sub(client.last_access)) {
+                    let names = client.subscribed.iter().chain(&client.evicted);
+                    let ended = LiteSubscriptionState::Ended;
+                    rows.extend(LiteSubscriptionRow::all(key, ended, names));
+                    gone.push([key.parent, key.group, key.client].map(str::to_owned));
+                }
+            }
+            table.commit(rows);
+            for [parent, group, client] in &gone {
+                table.remove_client_if_empty(LiteClientKey {
+                    parent,
+                    group,
+                    client,
+                });
+            }
+        });
+    }
+
+    /// Marks the lite topics of new messages.
+    pub fn arrived(&self, arrivals: &[MessageArrival], held: &PullRequestHoldService) {
+        // This comes after the queues have moved; the counterpart is in `update`.
+        fence(Ordering::SeqCst);
+        if !self.is_used.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut table = None;
+        for arrival in arrivals {
+            let Some((parent, name)) = parse_queue_name(arrival.queue.topic()) else {
+                continue;
+            };
+            let table = table.get_or_insert_with(|| self.table.lock());
+            for (group, members) in table.parents.get_mut(parent).into_iter().flatten() {
+                let wake = |client: &str| held.wake_pop(&waiting_name(parent, client), group);
+                members.mark_ready(name, wake);
+            }
+        }
+    }
+
+    /// Marks a lite topic for one group, whose offset or leases there have changed.
+    pub fn mark_ready(&self, parent: &str, group: &str, name: &str, held: &PullRequestHoldService) {
+        if let Some(members) = self.table.lock().group_mut(parent, group) {
+            let wake = |client: &str| held.wake_pop(&waiting_name(parent, client), group);
+            members.mark_ready(name, wake);
+        }
+    }
+
+    /// Marks all lite topics of the selected clients, and gives these the whole time until they
+    /// expire.
+    pub fn mark_all_ready(
+        &self,
+        is_selected: impl Fn(LiteClientKey<'_>) -> bool,
+        held: &PullRequestHoldService,
+    ) {
+        let now = self.clock.monotonic();
+        for (parent, groups) in &mut self.table.lock().parents {
+            for (group, members) in groups {
+                for (client, state) in &mut members.clients {
+                    let key = LiteClientKey {
+                        parent,
+                        group,
+                        client,
+                    };
+                    if !is_selected(key) {
+                        continue;
+                    }
+                    state.last_access = now;
+                    for name in &state.subscribed {
+                        state.ready.insert(name);
+                    }
+                    if let Some(wildcard) = &mut members.wildcard {
+                        wildcard.is_scanned = false;
+                    }
+                    held.wake_pop(&key.waiting_name(members.wildcard.is_some()), group);
+                }
+            }
+        }
+    }
+
+    /// Notes that a client pops. If it repeats an attempt, it has not got the response, so those
+    /// lite topics are ready for it again. Returns whether [`Self::begin_scan`] is due.
+    ///
+    /// # Errors
+    ///
+    /// If a new client of a wildcard group finds no room.
+    pub fn begin_pop(
+        &self,
+        key: LiteClientKey<'_>,
+        is_wildcard: bool,
+        attempt: &str,
+        connection: u64,
+    ) -> Result<bool, LiteQuotaExceeded> {
+        self.update(|table| {
+            if is_wildcard {
+                if !table.has_room_for(key) {
+                    return Err(LiteQuotaExceeded::Clients);
+                }
+                table.insert_client(key);
+            }
+            let Some(group) = table.group_mut(key.parent, key.group) else {
+                return Ok(false);
+            };
+            if let Some(client) = group.clients.get_mut(key.client) {
+                client.last_access = self.clock.monotonic();
+                if client.connection == 0 {
+                    client.connection = connection;
+                }
+                let (last, names) = &client.last_attempt;
+                if !attempt.is_empty() && **last == *attempt {
+                    for name in names {
+                        if is_wildcard || client.subscribed.contains(name) {
+                            client.ready.insert(name);
+                        }
+                    }
+                }
+            }
+            if !is_wildcard {
+                group.wildcard = None;
+                return Ok(false);
+            }
+            Ok(!group.wildcard.get_or_insert_default().is_scanned)
+        })
+    }
+
+    /// Returns whether the caller must mark all lite topics that have messages for this wildcard
+    /// group. Later messages mark theirs as usual.
+    pub fn begin_scan(&self, parent: &str, group: &str) -> bool {
+        let mut table = self.table.lock();
+        let group = table.group_mut(parent, group);
+        let wildcard = group.and_then(|group| group.wildcard.as_mut());
+        wildcard.is_some_and(|list| !std::mem::replace(&mut list.is_scanned, true))
+    }
+
+    /// Takes the next lite topic that may have messages for the client.
+    pub fn take_ready(&self, key: LiteClientKey<'_>) -> Option<Arc<str>> {
+        let mut table = self.table.lock();
+        let group = table.group_mut(key.parent, key.group)?;
+        let client = group.clients.get_mut(key.client)?;
+        if client.pauses > 0 {
+            return None;
+        }
+        let own = client.ready.take();
+        own.or_else(|| group.wildcard.as_mut()?.ready.take())
+    }
+
+    /// Undoes [`Self::take_ready`], because the pop could not finish with this lite topic.
+    pub fn put_back(&self, key: LiteClientKey<'_>, name: Arc<str>) {
+        let mut table = self.table.lock();
+        let Some(group) = table.group_mut(key.parent, key.group) else {
+            return;
+        };
+        if let Some(wildcard) = &mut group.wildcard {
+            wildcard.ready.put_back(Arc::clone(&name));
+        }
+        let client = group.clients.get_mut(key.client);
+        if let Some(client) = client.filter(|client| client.subscribed.contains(&name)) {
+            client.ready.put_back(name);
+        }
+    }
+
+    /// Notes that an attempt of the client has got messages of these lite topics.
+    pub fn note_delivery(&self, key: LiteClientKey<'_>, attempt: &str, names: Vec<Arc<str>>) {
+        if let Some(client) = self.table.lock().client_mut(key) {
+            client.last_consume = Some(self.clock.monotonic());
+            client.last_attempt = (attempt.into(), names);
+        }
+    }
+
+    /// Wakes a pop that waits for the client's ready list, if that is not empty.
+    pub fn wake_if_ready(&self, key: LiteClientKey<'_>, held: &PullRequestHoldService) {
+        let table = self.table.lock();
+        let Some(group) = table.group(key.parent, key.group) else {
+            return;
+        };
+        let ready = match &group.wildcard {
+            Some(wildcard) => Some(&wildcard.ready),
+            None => group.clients.get(key.client).map(|client| &client.ready),
+        };
+        if ready.is_some_and(|ready| ready.len() > 0) {
+            held.wake_pop(&key.waiting_name(group.wildcard.is_some()), key.group);
+        }
+    }
+
+    /// Number of subscriptions of all clients.
+    pub fn len(&self) -> usize {
+        self.table.lock().subscriptions
+    }
+
+    /// Whether nobody has a subscription.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Number of entries in all ready lists.
+    pub fn ready_len(&self) -> usize {
+        let table = self.table.lock();
+        let groups = table.parents.values().flat_map(BTreeMap::values);
+        let shared = groups.filter_map(|group| Some(group.wildcard.as_ref()?.ready.len()));
+        let own = table.all_clients().map(|(_, client)| client.ready.len());
+        shared.chain(own).sum()
+    }
+
+    /// The group and the id of each client that gets this lite topic, also by a wildcard.
+    pub fn subscribers(&self, parent: &str, name: &str) -> Vec<(String, String)> {
+        let table = self.table.lock();
+        let mut found = Vec::new();
+        for (group, members) in table.parents.get(parent).into_iter().flatten() {
+            let pair = |id: &Arc<str>| (group.to_string(), id.to_string());
+            if members.wildcard.is_some() {
+                found.extend(members.clients.keys().map(pair));
+            } else {
+                let ids = members.subscribers.get(name).into_iter().flatten();
+                found.extend(ids.map(pair));
+            }
+        }
+        found
+    }
+
+    /// What is known of a client.
+    pub fn client(&self, parent: &str, group: &str, client: &str) -> Option<LiteClientInfo> {
+        let (now, now_ms) = (self.clock.monotonic(), self.clock.now_ms());
+        let to_ms = |time: Duration| {
+            let age = now.saturating_sub(time).as_millis();
+            now_ms.saturating_sub(i64::try_from(age).unwrap_or(i64::MAX))
+        };
+        let table = self.table.lock();
+        let client = table.group(parent, group)?.clients.get(client)?;
+        Some(LiteClientInfo {
+            last_access_ms: to_ms(client.last_access),
+            last_consume_ms: client.last_consume.map(to_ms),
+            lite_topics: client.subscribed.iter().cloned().collect(),
+        })
+    }
+
+    pub(crate) fn has_unlogged(&self) -> bool {
+        !self.table.lock().unlogged.is_empty()
+    }
+
+    pub(crate) fn take_unlogged(&self) -> Vec<LiteSubscriptionRow> {
+        std::mem::take(&mut self.table.lock().unlogged)
+    }
+
+    /// The rows of a snapshot. They include the changes that are not logged.
+    pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionRow> {
+        use LiteSubscriptionState::{Evicted, Subscribed};
+        let mut table = self.table.lock();
+        table.unlogged.clear();
+        let mut rows = Vec::new();
+        for (key, client) in table.all_clients() {
+            rows.extend(LiteSubscriptionRow::all(key, Evicted, &client.evicted));
+            rows.extend(LiteSubscriptionRow::all(
+                key,
+                Subscribed,
+                &client.subscribed,
+            ));
+        }
+        rows
+    }
+
+    /// Applies rows of the log. Those of a snapshot replace the table.
+    pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionRow], is_snapshot: bool) {
+        self.update(|table| {
+            if is_snapshot {
+                *table = LiteSubscriptions::default();
+            }
+            for row in rows {
+                table.apply(row);
+                table.remove_client_if_empty(row.key());
+            }
+        });
+    }
+}

@@ -1,0 +1,143 @@
+use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
+
+use super::*;
+
+const RULES: LiteSubscriptionRules = LiteSubscriptionRules {
+    is_exclusive: false,
+    client_quota: 3,
+    broker_quota: 4,
+};
+const EXCLUSIVE: LiteSubscriptionRules = LiteSubscriptionRules {
+    is_exclusive: true,
+    ..RULES
+};
+
+fn key(client: &str) -> LiteClientKey<'_> {
+    LiteClientKey {
+        parent: "P",
+        group: "G",
+        client,
+    }
+}
+
+fn table() -> LiteSubscriptionTable {
+    LiteSubscriptionTable::new(Arc::new(store::SystemClock))
+}
+
+/// Each letter of `names` is a lite topic.
+fn change(
+    table: &LiteSubscriptionTable,
+    client: &str,
+    action: LiteSubscriptionAction,
+    names: &str,
+    rules: LiteSubscriptionRules,
+) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
+    let names = names.chars().map(String::from).collect();
+    let outcome = table.change(key(client), action, &names, rules, 7)?;
+    table.resume(key(client), &PullRequestHoldService::default());
+    Ok(outcome)
+}
+
+fn subscribed(table: &LiteSubscriptionTable, client: &str) -> String {
+    let info = table.client("P", "G", client);
+    info.map_or_else(String::new, |info| info.lite_topics.concat())
+}
+
+fn take_all(table: &LiteSubscriptionTable, client: &str) -> String {
+    Vec::from_iter(std::iter::from_fn(|| table.take_ready(key(client)))).concat()
+}
+
+#[test]
+fn quotas_refuse_a_change_as_a_whole_and_only_if_it_adds_something() {
+    let table = table();
+    change(&table, "1", PartialAdd, "ab", RULES).unwrap();
+    let refused = change(&table, "1", PartialAdd, "cd", RULES);
+    assert_eq!(refused, Err(LiteQuotaExceeded::Client(3)));
+    let refused = change(&table, "2", CompleteAdd, "abc", RULES);
+    assert_eq!(refused, Err(LiteQuotaExceeded::Broker(4)));
+    assert_eq!((table.len(), &*subscribed(&table, "1")), (2, "ab"));
+    change(&table, "2", PartialAdd, "cd", RULES).unwrap();
+    // The broker is full, but these need no room.
+    change(&table, "2", CompleteAdd, "de", RULES).unwrap();
+    change(&table, "2", PartialAdd, "a", EXCLUSIVE).unwrap();
+    assert_eq!((table.len(), &*subscribed(&table, "2")), (4, "ade"));
+}
+
+#[test]
+fn an_evicted_client_is_told_until_its_set_agrees() {
+    let table = table();
+    change(&table, "1", PartialAdd, "ab", EXCLUSIVE).unwrap();
+    let notice = [LiteEviction {
+        client: "1".into(),
+        connection: 7,
+        lite_topic: "a".to_owned(),
+    }];
+    let taken = change(&table, "2", PartialAdd, "a", EXCLUSIVE).unwrap();
+    assert_eq!(taken.evictions, notice);
+    let missed = change(&table, "1", CompleteAdd, "ab", EXCLUSIVE).unwrap();
+    assert_eq!(missed.evictions, notice);
+    assert_eq!(take_all(&table, "1"), "b");
+    let agreed = change(&table, "1", CompleteAdd, "b", EXCLUSIVE).unwrap();
+    assert_eq!(
+        (agreed.evictions.len(), table.table.lock().evictions),
+        (0, 0)
+    );
+    change(&table, "1", PartialAdd, "a", EXCLUSIVE).unwrap();
+    assert_eq!(table.subscribers("P", "a"), [("G".into(), "1".into())]);
+}
+
+#[test]
+fn a_busy_lite_topic_does_not_pass_the_others() {
+    let (table, held) = (table(), PullRequestHoldService::default());
+    change(&table, "1", PartialAdd, "abc", RULES).unwrap();
+    let mut served = String::new();
+    for _ in 0..6 {
+        let name = table.take_ready(key("1")).unwrap();
+        table.mark_ready("P", "G", &name, &held);
+        served += &name;
+    }
+    assert_eq!(served, "abcabc");
+}
+
+#[test]
+fn a_client_gets_nothing_while_its_offsets_may_move() {
+    let table = table();
+    let names = BTreeSet::from(["a".to_owned()]);
+    table
+        .change(key("1"), PartialAdd, &names, RULES, 0)
+        .unwrap();
+    assert_eq!(take_all(&table, "1"), "");
+    table.resume(key("1"), &PullRequestHoldService::default());
+    assert_eq!(take_all(&table, "1"), "a");
+}
+
+#[test]
+fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
+    for seed in 0..50 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (master, slave) = (table(), table());
+        for _ in 0..60 {
+            let client = rng.choice(["1", "2", "3"]).unwrap();
+            let actions = [
+                PartialAdd,
+                PartialAdd,
+                PartialRemove,
+                CompleteAdd,
+                CompleteRemove,
+            ];
+            let action = rng.choice(actions).unwrap();
+            let names: String = "abcd".chars().filter(|_| rng.bool()).collect();
+            let rules = if rng.bool() { RULES } else { EXCLUSIVE };
+            let _ = change(&master, client, action, &names, rules);
+            slave.apply_logged(&master.take_unlogged(), false);
+            assert_eq!(slave.snapshot_rows(), master.snapshot_rows(), "seed {seed}");
+            assert!(master.len() <= RULES.broker_quota, "seed {seed}");
+        }
+        master.remove_clients(|_, _| true);
+        slave.apply_logged(&master.take_unlogged(), false);
+        for table in [master.table.lock(), slave.table.lock()] {
+            let counts = (table.clients, table.subscriptions, table.evictions);
+            assert_eq!((table.parents.len(), counts), (0, (0, 0, 0)), "seed {seed}");
+        }
+    }
+}

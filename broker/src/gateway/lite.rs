@@ -1,0 +1,116 @@
+//! The calls of consumers of lite topics that other consumers do not have.
+
+use std::sync::Arc;
+
+use grpc::code;
+use grpc::message::{
+    OffsetOption, Status, SyncLiteSubscriptionRequest, SyncLiteSubscriptionResponse, lite_action,
+};
+use protocol::lite::{
+    LiteGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
+    LiteSubscriptionChange, LiteSubscriptionCtlRequestBody,
+};
+use protocol::{RemotingCommand, request_code};
+
+use super::session::GrpcSession;
+use super::{GrpcCaller, GrpcGateway, messages};
+use crate::messaging::forward::ForwardPolicy;
+use crate::messaging::lite::change_subscriptions;
+use crate::messaging::worker::run_blocking;
+
+fn action_of(action: i32) -> Result<LiteSubscriptionAction, Status> {
+    Ok(match action {
+        lite_action::PARTIAL_ADD => LiteSubscriptionAction::PartialAdd,
+        lite_action::PARTIAL_REMOVE => LiteSubscriptionAction::PartialRemove,
+        lite_action::COMPLETE_ADD => LiteSubscriptionAction::CompleteAdd,
+        lite_action::COMPLETE_REMOVE => LiteSubscriptionAction::CompleteRemove,
+        _ => return Err(Status::new(code::BAD_REQUEST, "the action is not known")),
+    })
+}
+
+fn offset_option_of(option: OffsetOption) -> Option<LiteOffsetOption> {
+    [
+        (LiteOffsetKind::Policy, option.policy.map(i64::from)),
+        (LiteOffsetKind::Offset, option.offset),
+        (LiteOffsetKind::TailN, option.tail_n),
+        (LiteOffsetKind::Timestamp, option.timestamp),
+    ]
+    .into_iter()
+    .find_map(|(kind, value)| value.map(|value| LiteOffsetOption { kind, value }))
+}
+
+impl GrpcGateway {
+    /// Whether the group consumes the lite topics of this topic. The type of its client is not
+    /// enough to tell: after a restart of the broker, a receive may come before the settings.
+    pub(super) fn is_bound(&self, group: &str, topic: &str) -> bool {
+        let settings = self.broker.metadata.groups.find(group);
+        settings.is_some_and(|settings| {
+            LiteGroupAttributes::of(&settings.attributes).is_some_and(|lite| lite.parent == topic)
+        })
+    }
+
+    /// How many lite topics a client of the group may subscribe to.
+    pub(super) fn lite_quota(&self, group: &str) -> i32 {
+        let settings = self.broker.metadata.groups.find(group);
+        let attributes = settings.as_ref().map(|settings| &settings.attributes);
+        let quota = attributes
+            .and_then(LiteGroupAttributes::of)
+            .map_or(protocol::lite::DEFAULT_CLIENT_QUOTA, |lite| {
+                lite.client_quota
+            });
+        i32::try_from(quota).unwrap_or(i32::MAX)
+    }
+
+    pub(super) async fn sync_lite(
+        &self,
+        caller: &GrpcCaller,
+        request: SyncLiteSubscriptionRequest,
+    ) -> Result<SyncLiteSubscriptionResponse, Status> {
+        let (session, code) = (self.session(caller)?, request_code::LITE_SUBSCRIPTION_CTL);
+        let subject = self.consumer(caller, code, request.group, request.topic)?;
+        let action = action_of(request.action)?;
+        if action == LiteSubscriptionAction::PartialAdd {
+            let config = self.broker.node.config();
+            for name in &request.lite_topic_set {
+                messages::check_lite_topic(&config, name)?;
+            }
+        }
+        let change = LiteSubscriptionChange {
+            action,
+            client_id: caller.call.client_id().to_owned(),
+            group: subject.group.to_string(),
+            topic: subject.topic.to_string(),
+            lite_topic_set: request.lite_topic_set.into_iter().collect(),
+            offset_option: request.offset_option.and_then(offset_option_of),
+        };
+        let _in_order = session.lite_changes.lock().await;
+        self.change_lite_subscriptions(caller, &session, change)
+            .await?;
+        Ok(SyncLiteSubscriptionResponse::default())
+    }
+
+    /// Carries out an authorized change in this broker group.
+    async fn change_lite_subscriptions(
+        &self,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        change: LiteSubscriptionChange,
+    ) -> Result<(), Status> {
+        let policy = ForwardPolicy::AlsoWithFixedRoles;
+        if let Some(link) = self.master_link(session, policy).await? {
+            let body = LiteSubscriptionCtlRequestBody {
+                subscription_set: vec![change],
+            };
+            let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
+            self.ask_master(&link, &caller.principal, request.json_body(&body))
+                .await?;
+        } else {
+            let (principal, connection) = (caller.principal.clone(), session.id());
+            run_blocking(&self.broker, move |broker| {
+                change_subscriptions(broker, &principal, &change, connection)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
