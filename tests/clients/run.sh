@@ -6,7 +6,7 @@
 #
 #   tests/clients/run.sh                  everything
 #   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger
-#                                         and those of the directory frameworks: spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8
+#                                         and those of the directory frameworks: spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1
 #   SCENARIOS=sync,pull tests/clients/run.sh java-4.9.8
 #   SERVERS=java tests/clients/run.sh     the same with upstream servers (SERVERS_VERSION=4.9.7 or 5.3.3), to check the tests themselves
 #   NAMESRV=ours SERVERS=java …           our name server with upstream brokers
@@ -24,7 +24,7 @@ cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
 out=$cache/clients
 prepare=
 [ "${1:-}" != prepare ] || { prepare=yes; shift; }
-frameworks=(spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8) # PROFILE-VERSION of frameworks/pom.xml
+frameworks=(spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1) # PROFILE-VERSION of frameworks/pom.xml
 parts=("$@")
 [ ${#parts[@]} -gt 0 ] || parts=(java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger)
 servers=${SERVERS:-ours}
@@ -49,7 +49,7 @@ package() { # package NAME VERSION POM-DIR
   fi
 }
 if [ "$servers" = java ]; then # the parts that combine ours with upstream make no sense here
-  for i in "${!parts[@]}"; do case ${parts[i]} in store-* | replication | dledger | mqadmin-ours | secured-* | users-* | grpc-* | spring-grpc-*) unset 'parts[i]' ;; esac; done
+  for i in "${!parts[@]}"; do case ${parts[i]} in store-* | replication | dledger | mqadmin-ours | secured-* | users-* | grpc-* | spring-grpc-* | streams-*) unset 'parts[i]' ;; esac; done
 fi
 packages=()
 for p in "${frameworks[@]}"; do if has "$p"; then packages+=("${p%-*} ${p##*-} frameworks"); fi; done
@@ -289,6 +289,7 @@ begin() { # starts these parts if they are selected
       binary-*) jvm_extra=-Drocketmq.serialize.type=ROCKETMQ part "$name" client "${name#*-}" scenarios --suffix "b${name//[^0-9]/}" \
         --only "${SCENARIOS:-sync,async,batch,pull,tags,delay-levels,query-by-id-and-key,offset-search,refusals}" ;;
       spring-* | alibaba-*) part "$name" java "${open[@]}" -Xmx512m -Duser.home="$work" -jar "$out/$name/lib/rocketcluster-clients.jar" "$namesrv" "${grpc[@]}" ;;
+      streams-*) part "$name" streams "$name" ;;
       go) part go "$out/go-clients" -namesrv "$namesrv" ;;
       python | node) HOME=$work part "$name" "$name/run.sh" "$out" "$namesrv" ;;
       grpc-java) part "$name" java -Xmx512m -Duser.home="$work" -cp "$out/grpc-java-5.2.2/lib/*" rocketcluster.clients.Grpc "${grpc[@]}" ;;
@@ -454,6 +455,7 @@ start_restarted() {
   start_mortal broker-r0
   wait_for "the broker that is restarted" master broker-r $net.5:$namesrv_port
 }
+half_way() { grep -q '^half$' "$work/$1.out" || ! kill -0 "$2"; } # half_way PART PID
 killed() { # killed PART BROKER ADDRESS...: the addresses of all members
   local part=$1 broker=$2 first number=0 at brokers=() address client
   shift 2
@@ -464,10 +466,25 @@ killed() { # killed PART BROKER ADDRESS...: the addresses of all members
     number=$((number + 1))
   done
   java "${open[@]}" -Xmx512m -Duser.home="$work" -Drocketcluster.killed="$work/$part.killed" -cp "$out/grpc-java-5.2.2/lib/*" rocketcluster.clients.Grpc "${brokers[@]}" & client=$!
-  half_way() { grep -q '^half$' "$work/$part.out" || ! kill -0 $client; }
-  wait_for "half of the messages" half_way
+  wait_for "half of the messages" half_way "$part" $client
   kill_and_wait "$(cat "$work/$broker$at.pid")"
   [ $# -gt 1 ] || start_mortal "$broker$at"
+  touch "$work/$part.killed"
+  wait $client
+}
+# A job of rocketmq-streams on two masters of its own, which are killed and restarted between two runs of the job.
+streams() { # streams PART
+  local part=$1 namesrv=$net.8:$namesrv_port n client
+  for n in 111 112; do
+    { broker_conf broker-w$n $net.$n 30911; printf '%s\n' httpPort=0 "bindAddress=$net.$n"; } > "$work/broker-w$n.conf"
+    start_mortal broker-w$n
+    wait_for "the brokers of $part" master broker-w$n "$namesrv"
+  done
+  mkdir -p "$work/$part"
+  java "${open[@]}" -Xmx512m -Duser.home="$work" -Djava.io.tmpdir="$work/$part" -Drocketcluster.killed="$work/$part.killed" -jar "$out/$part/lib/rocketcluster-clients.jar" \
+    "$namesrv" "$net".{111,112}:30911:0 & client=$!
+  wait_for "the first counts" half_way "$part" $client
+  for n in 111 112; do kill_and_wait "$(cat "$work/broker-w$n.pid")"; start_mortal broker-w$n; done
   touch "$work/$part.killed"
   wait $client
 }
@@ -561,6 +578,7 @@ for p in secured-4.9.8:enforcing secured-5.3.3:enforcing secured-go:permissive; 
 if has 'store-*'; then start_namesrv $net.2 namesrv-s; fi
 if has grpc-restart || has grpc-dledger; then start_namesrv $net.5 namesrv-k; fi
 if has grpc-restart; then start_restarted; fi
+if has 'streams-*'; then start_namesrv $net.8 namesrv-w; fi
 if has grpc-dledger; then start_members broker-e $net.5:$namesrv_port 41; fi
 if has dledger; then start_namesrv $net.3 namesrv-d; start_members broker-d $net.3:$namesrv_port 21; start_old_group; wait_for "the old group's registration" old_one; fi
 # The long parts begin early, so that none of them runs alone at the end.

@@ -51,6 +51,14 @@
         <dependency><groupId>com.alibaba.rocketmq</groupId><artifactId>rocketmq-client</artifactId><version>${rocketmq.version}</version></dependency>
       </dependencies>
     </profile>
+    <profile>
+      <id>streams</id>
+      <activation><property><name>client</name><value>streams</value></property></activation>
+      <properties><main>StreamsWordCount</main></properties>
+      <dependencies>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-streams</artifactId><version>${rocketmq.version}</version></dependency>
+      </dependencies>
+    </profile>
   </profiles>
 
   <build>
