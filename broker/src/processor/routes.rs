@@ -890,6 +890,7 @@ mod tests {
     /// cluster; `S` a super user.
     const STRICTER: &[(i32, &str, &str)] = &[
         (code::UPDATE_AND_CREATE_TOPIC_LIST, "T", "Create"),
+        (code::UPDATE_AND_CREATE_STATIC_TOPIC, "T", "Create"),
         (code::GET_ALL_TOPIC_CONFIG, "", "List"),
         (code::UPDATE_BROKER_CONFIG, "C", "Update"),
         (code::GET_BROKER_CONFIG, "C", "Get"),
@@ -994,6 +995,19 @@ mod tests {
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+        // 5.3.3 does not know these requests.
+        for (request, list) in [
+            (code::DELETE_TOPIC_IN_BROKER_LIST, "topicList"),
+            (code::DELETE_SUBSCRIPTION_GROUP_LIST, "groupNameList"),
+        ] {
+            for (names, expected) in [(r#""own""#, true), (r#""own","other""#, false)] {
+                let body = format!(r#"{{"{list}":[{names}]}}"#);
+                let command = RemotingCommand::request(request).with_body(body);
+                let allowed = broker.decide("owner", requests::PASSWORD, command).await;
+                assert_eq!(allowed, expected, "{list}: {names}");
+            }
+        }
         broker.running.shutdown().await;
     }
 

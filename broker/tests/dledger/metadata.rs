@@ -274,6 +274,34 @@ async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_mapping_of_a_static_topic_outlives_its_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    cluster.all_sure().await;
+    let leader = eventually("a leader creates the topic", async || {
+        let leader = cluster.taking().await;
+        let address = &cluster.nodes[leader].address;
+        let item = serde_json::json!({"bname": "group", "queueId": 0});
+        let mapping = serde_json::json!({"topic": "fixed", "bname": "group", "totalQueues": 4, "hostedQueues": {"3": [item]}});
+        let request = RemotingCommand::request(request_code::UPDATE_AND_CREATE_STATIC_TOPIC)
+            .with_ext("topic", "fixed")
+            .json_body(&mapping);
+        cluster.admin.call(address, request).await.ok().map(|_| leader)
+    })
+    .await;
+    cluster.nodes[leader].kill();
+    let next = cluster.taking().await;
+    let known = cluster
+        .admin
+        .topic_config(&cluster.nodes[next].address, "fixed")
+        .await;
+    let mapping = known.unwrap().unwrap().mapping_detail.unwrap();
+    assert_eq!(mapping.physical_id(3), Some(0));
+    cluster.nodes[leader].start();
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_everywhere() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;

@@ -100,6 +100,21 @@ fn messages_are_delayed_or_kept_in_one_queue() {
     assert_eq!(queues.len(), 1, "{queues:?}");
     let stored = c.ok("consume -t orders --from-first -o json");
     assert_eq!(stored.matches(r#""__SHARDINGKEY":"order-17""#).count(), 8);
+
+    for body in ["a", "b", "c"] {
+        c.ok(&format!(
+            "send -t orders -m {body} --tag paid --message-group order-17"
+        ));
+    }
+    let search = "mqadmin queryMsgByKey -t orders -k paid -p T -m 2";
+    let first = c.ok(search);
+    let last_key = first.split_whitespace().last().unwrap();
+    let second = c.ok(&format!("{search} -l {last_key}"));
+    assert_eq!(
+        [first.lines().count(), second.lines().count()],
+        [3, 2],
+        "{first}{second}"
+    );
 }
 
 #[test]
