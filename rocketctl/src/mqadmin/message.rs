@@ -475,7 +475,7 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
         last_key: call.get("lastKey"),
         ..MessageQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
     };
-    let is_paged = call.has("keyType") || call.has("lastKey");
+    let is_paged = call.get("keyType").or(query.last_key).is_some();
     let mut found = Vec::new();
     if is_paged {
         for address in route_brokers(&route).values() {
