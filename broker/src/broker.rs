@@ -293,6 +293,10 @@ impl Broker {
         }
         broker.state_log.start().map_err(BrokerStartError::Thread)?;
         broker.add_missing_users(migrated);
+        broker.spawn(crate::placement::run(
+            Arc::clone(state),
+            broker.stop.clone(),
+        ));
         broker.serve_clients(listeners);
         broker.spawn_duties();
         state.node.enter(BrokerLifecyclePhase::Running);

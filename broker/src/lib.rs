@@ -24,6 +24,7 @@ mod gateway;
 pub mod ha;
 mod log_health;
 mod master_services;
+mod placement;
 pub mod registration;
 #[cfg(test)]
 mod simulation;

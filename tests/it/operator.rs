@@ -239,7 +239,11 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
             2,
             json!({"cleanupPolicy": "Compaction", "quota": {"connections": 1}}),
         ),
-        (topic, 100, json!({"messageType": "FIFO", "quota": {}})),
+        (
+            topic,
+            100,
+            json!({"messageType": "FIFO", "orderPlacement": "Broker", "quota": {}}),
+        ),
         (group, 2, json!({"maxRetries": 3})),
         (group, 100, json!({"maxRetries": 4})),
     ] {

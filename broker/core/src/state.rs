@@ -489,6 +489,8 @@ impl BrokerState {
             self.node.stats.reset_idle_time();
             self.metadata.topics.touch();
         }
+        // `brokerPermission` and `lostBrokerGroups` count for it.
+        self.metadata.topics.announce_placement();
         self.metadata.topics.update_auto_create_template(&after);
         if (&after.region_id, after.trace_on) != (&before.region_id, before.trace_on) {
             let host = self.node.store_host();

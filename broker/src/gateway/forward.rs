@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_core::client::ClientSession as _;
+use broker_core::metadata::topic::placement::OrderQueues;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
 use protocol::header::{NotifyUnsubscribeLiteRequestHeader, SendMessageRequestHeader};
@@ -14,7 +15,7 @@ use protocol::{RemotingCommand, request_code};
 use super::messages::TransactionId;
 use super::producer::check_message;
 use super::session::GrpcSession;
-use super::{GrpcGateway, topic_of};
+use super::{GrpcGateway, owner, topic_of};
 use crate::authorization::Principal;
 use crate::messaging::forward::{
     ForwardDecision, ForwardPolicy, ForwardedClient, MasterLink, MasterRequestHandler,
@@ -97,13 +98,14 @@ impl GrpcGateway {
         link: &Arc<MasterLink>,
         session: &Arc<GrpcSession>,
         principal: &Principal,
+        queues: Option<&OrderQueues>,
         mut message: Message,
     ) -> Result<impl Future<Output = Result<SendResultEntry, Status>> + Send + use<>, Status> {
         let (broker, mut properties) = (&self.broker, Vec::new());
         let name = topic_of(message.topic.take())?;
         let topic = broker.metadata.topics.get(&name);
         let topic = topic.ok_or_else(|| super::topic_not_found(&name))?;
-        let config = broker.node.config();
+        let (config, queue_id) = (broker.node.config(), owner::queue_id(queues, &message));
         let sent = check_message(broker, &config, &topic, message, &mut properties)?;
         if session.add_publication(principal, &name) {
             session.register(principal)?;
@@ -111,7 +113,7 @@ impl GrpcGateway {
         let header = SendMessageRequestHeader {
             producer_group: name.clone(),
             topic: name,
-            queue_id: sent.queue_id(&topic),
+            queue_id: queue_id.unwrap_or_else(|| sent.queue_id(&topic)),
             sys_flag: sent.sys_flag(),
             born_timestamp: sent.born_timestamp,
             properties: Some(String::from_utf8_lossy(&properties).into_owned()),

@@ -5,12 +5,13 @@ use std::borrow::Cow;
 use std::io::Read;
 
 use broker_core::metadata::topic::Topic;
+use broker_core::metadata::topic::placement::queue_of_key;
 use bytes::Bytes;
 use config::broker::BrokerConfig;
 use flate2::read::GzDecoder;
 use grpc::code;
 use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
-use protocol::message::{java_string_hash, property, push_property, sys_flag};
+use protocol::message::{property, push_property, sys_flag};
 use protocol::{lite, response_code};
 
 use crate::messaging::put::validate_lite_topic;
@@ -105,10 +106,10 @@ pub(super) struct ValidatedGrpcMessage {
 }
 
 impl ValidatedGrpcMessage {
-    /// The queue of its message group; -1 for any.
+    /// The queue of its message group among those of this broker; -1 for any.
     pub(super) fn queue_id(&self, topic: &Topic) -> i32 {
         let (group, queues) = (self.group.as_deref(), topic.config.write_queue_nums);
-        group.map_or(-1, |group| queue_of_group(group, queues))
+        group.map_or(-1, |group| queue_of_key(group, queues))
     }
 
     pub(super) fn sys_flag(&self) -> i32 {
@@ -295,25 +296,6 @@ fn unpack(packed: impl Read, most: u64) -> std::io::Result<Bytes> {
     Ok(body.into())
 }
 
-/// The queue of a message group among this many (Guava `Hashing.consistentHash` over Java's hash).
-/// It must never change, or the order of a group would be lost.
-pub(super) fn queue_of_group(group: &str, queues: i32) -> i32 {
-    let mut state = i64::from(java_string_hash(group)).cast_unsigned();
-    let mut queue = 0;
-    loop {
-        state = state
-            .wrapping_mul(2_862_933_555_777_941_757)
-            .wrapping_add(1);
-        let step = ((state >> 33) as i32).wrapping_add(1);
-        let next = f64::from(queue + 1) / (f64::from(step) / f64::from(1_u32 << 31));
-        let next = next as i32;
-        if !(0..queues).contains(&next) {
-            return queue;
-        }
-        queue = next;
-    }
-}
-
 pub(super) fn check_lite_topic(config: &BrokerConfig, name: &str) -> Result<(), Status> {
     validate_lite_topic(config, name)
         .map_err(|error| Status::new(code::ILLEGAL_LITE_TOPIC, error.to_string()))
@@ -474,22 +456,6 @@ mod tests {
                 ..system
             }),
             body: Bytes::from_static(b"body"),
-        }
-    }
-
-    #[test]
-    fn a_group_stays_in_the_queue_where_upstream_puts_it() {
-        for (group, queue) in [
-            ("a", 0),
-            ("group-0", 1),
-            ("group-1", 7),
-            ("group-2", 0),
-            ("group-3", 6),
-            ("order-1", 3),
-            ("order-2", 2),
-        ] {
-            assert_eq!(queue_of_group(group, 8), queue, "{group}");
-            assert_eq!(queue_of_group(group, 1), 0);
         }
     }
 

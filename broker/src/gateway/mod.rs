@@ -7,6 +7,7 @@ mod delivery;
 mod forward;
 mod lite;
 mod messages;
+mod owner;
 mod producer;
 mod route;
 mod session;
@@ -276,6 +277,17 @@ impl GrpcGateway {
         Ok(session)
     }
 
+    /// The principal to name to another broker. While access control is turned on, that one may ask
+    /// for a user before this broker does.
+    fn signer(&self, caller: &GrpcCaller) -> Principal {
+        let is_signed = self.authorizer.is_none() && !caller.call.access_key().is_empty();
+        let authorizer = is_signed.then(|| Authorizer::while_permissive(&self.broker));
+        authorizer
+            .flatten()
+            .and_then(|authorizer| verify(&authorizer, &caller.call, None).ok())
+            .unwrap_or_else(|| caller.principal.clone())
+    }
+
     fn tick(&self) {
         let all = self.sessions.read().all();
         all.iter().for_each(|session| session.tick());
@@ -363,6 +375,26 @@ impl GrpcGateway {
     }
 }
 
+/// Checks the signature of a call.
+fn verify(
+    authorizer: &Authorizer,
+    call: &GrpcCallContext,
+    previous: Option<&Principal>,
+) -> Result<Principal, Status> {
+    let caller = UnverifiedCaller {
+        protocol: ClientProtocol::Grpc,
+        address: call.peer(),
+        user: Some(call.access_key()),
+    };
+    let is_signed = |secret: &SigningKey| {
+        let (text, signature) = call.signature();
+        secret.has_signed(text.as_bytes(), &signature)
+    };
+    authorizer
+        .authenticate(0, caller, is_signed, previous)
+        .map_err(|refused| Status::new(code::UNAUTHORIZED, refused.remark))
+}
+
 /// How producers repeat a send that has failed.
 fn producer_backoff() -> RetryPolicy {
     RetryPolicy {
@@ -388,19 +420,8 @@ impl grpc::MessagingService for GrpcGateway {
         let principal = match &self.authorizer {
             None => Principal::unrestricted(call.peer()),
             Some(authorizer) => {
-                let caller = UnverifiedCaller {
-                    protocol: ClientProtocol::Grpc,
-                    address: call.peer(),
-                    user: Some(call.access_key()),
-                };
-                let is_signed = |secret: &SigningKey| {
-                    let (text, signature) = call.signature();
-                    secret.has_signed(text.as_bytes(), &signature)
-                };
                 let previous = session.as_deref().map(GrpcSession::principal);
-                authorizer
-                    .authenticate(0, caller, is_signed, previous)
-                    .map_err(|refused| Status::new(code::UNAUTHORIZED, refused.remark))?
+                verify(authorizer, &call, previous)?
             }
         };
         Ok(GrpcCaller {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
+use broker_core::metadata::topic::placement::OrderQueues;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use grpc::code;
@@ -22,7 +23,7 @@ use smallvec::SmallVec;
 
 use super::messages::{self, TransactionId, ValidatedGrpcMessage};
 use super::session::GrpcSession;
-use super::{GrpcCaller, GrpcGateway, system_topic, topic_not_found, topic_of};
+use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic_of};
 use crate::authorization::Principal;
 use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 use crate::messaging::forward::{ForwardPolicy, MasterLink};
@@ -76,24 +77,37 @@ impl Drop for InFlightBytes<'_> {
 }
 
 impl GrpcGateway {
-    /// Appends all messages, and then waits for them. Returns an entry for each.
+    /// Returns an entry for each message.
     pub(super) async fn send(
         &self,
         caller: &GrpcCaller,
         request: SendMessageRequest,
     ) -> Result<Vec<SendResultEntry>, Status> {
+        let (session, messages) = (&self.session(caller)?, request.messages);
+        if messages.len() != 1 {
+            check_batch(&messages)?;
+        }
+        match self.placed_topic(&messages) {
+            None => (self.send_to_own_group(caller, session, None, messages)).await,
+            Some(topic) => Box::pin(self.send_to_owners(caller, session, topic, messages)).await,
+        }
+    }
+
+    /// Appends all messages, and then waits for them. `queues` are those of all groups, if they
+    /// decide about the queue.
+    pub(super) async fn send_to_own_group(
+        &self,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        queues: Option<&OrderQueues>,
+        messages: Vec<Message>,
+    ) -> Result<Vec<SendResultEntry>, Status> {
         let (broker, received) = (&self.broker, Instant::now());
-        let session = self.session(caller)?;
-        if request.messages.len() != 1 {
-            check_batch(&request.messages)?;
+        if let Some(link) = self.master_link(session, ForwardPolicy::Always).await? {
+            let sending = self.send_all_to_master(&link, session, caller, queues, messages);
+            return Ok(Box::pin(sending).await);
         }
-        if let Some(link) = self.master_link(&session, ForwardPolicy::Always).await? {
-            let principal = &caller.principal;
-            return Ok(
-                Box::pin(self.send_all_to_master(&link, &session, principal, request)).await,
-            );
-        }
-        let mut entries = Vec::with_capacity(request.messages.len());
+        let mut entries = Vec::with_capacity(messages.len());
         let mut is_handing_over = false;
         let mut pending = SmallVec::<[PendingSend; 1]>::new();
         {
@@ -102,11 +116,12 @@ impl GrpcGateway {
                 config: &broker.node.config(),
                 table: &broker.metadata.topics.table(),
             };
-            for message in request.messages {
+            for message in messages {
                 match append(
                     &appender,
-                    &session,
+                    session,
                     &caller.principal,
+                    queues,
                     message,
                     entries.len(),
                     !pending.is_empty(),
@@ -154,22 +169,24 @@ impl GrpcGateway {
         Ok(entries)
     }
 
-    async fn send_all_to_master(
+    pub(super) async fn send_all_to_master(
         &self,
         link: &Arc<MasterLink>,
         session: &Arc<GrpcSession>,
-        principal: &Principal,
-        request: SendMessageRequest,
+        caller: &GrpcCaller,
+        queues: Option<&OrderQueues>,
+        messages: Vec<Message>,
     ) -> Vec<SendResultEntry> {
-        let mut entries = Vec::with_capacity(request.messages.len());
+        let principal = &self.signer(caller);
+        let mut entries = Vec::with_capacity(messages.len());
         let mut responses = VecDeque::new();
-        let mut messages = request.messages.into_iter();
+        let mut messages = messages.into_iter();
         loop {
             // One long message at a time is copied for the link.
             while (responses.is_empty() || !link.is_congested())
                 && let Some(message) = messages.next()
             {
-                responses.push_back(self.send_to_master(link, session, principal, message));
+                responses.push_back(self.send_to_master(link, session, principal, queues, message));
             }
             entries.push(match responses.pop_front() {
                 Some(Ok(response)) => response.await.unwrap_or_else(failed),
@@ -308,7 +325,7 @@ fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Sta
     ))
 }
 
-fn failed(status: Status) -> SendResultEntry {
+pub(super) fn failed(status: Status) -> SendResultEntry {
     SendResultEntry {
         status: Some(status),
         ..SendResultEntry::default()
@@ -342,12 +359,14 @@ fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
     principal: &Principal,
+    queues: Option<&OrderQueues>,
     mut message: Message,
     entry: usize,
     is_rest_of_batch: bool,
 ) -> Result<(SendResultEntry, PendingSend), Status> {
     let broker = appender.broker;
     let name = topic_of(message.topic.take())?;
+    let queue_id = owner::queue_id(queues, &message);
     let light_queue;
     let topic = match appender.table.get(&name) {
         Some(topic) => topic,
@@ -361,7 +380,7 @@ fn append(
         let is_half = sent.kind == message_type::TRANSACTION;
         let mut header = SendHeader::default();
         header.topic = name.as_str().into();
-        header.queue_id = sent.queue_id(topic);
+        header.queue_id = queue_id.unwrap_or_else(|| sent.queue_id(topic));
         header.properties = EscapedHeaderText::plain(properties);
         header.born_timestamp = sent.born_timestamp;
         header.sys_flag = sent.sys_flag();

@@ -32,7 +32,7 @@ use super::delivery;
 use crate::authorization::{
     AccessControlled, AclResources, Authorized, Principal, joined, published,
 };
-use crate::messaging::forward::RequestForwarder;
+use crate::messaging::forward::{GroupLinks, RequestForwarder};
 use crate::messaging::leases;
 use crate::messaging::pop_request::ConsumeRequest;
 use crate::processor::client_manage;
@@ -182,6 +182,8 @@ pub(super) struct GrpcSession {
     pub(super) has_forwarded: AtomicBool,
     /// Keeps its changes of subscriptions in their order. Node's client does not wait for the first.
     pub(super) lite_changes: tokio::sync::Mutex<()>,
+    /// For messages that belong to other broker groups.
+    pub(super) links: GroupLinks,
     presence: Mutex<GrpcClientPresence>,
     profile: Mutex<GrpcClientProfile>,
     holder: PopLeaseHolder,
@@ -253,6 +255,7 @@ impl GrpcSession {
             forwarder: Mutex::default(),
             has_forwarded: AtomicBool::new(false),
             lite_changes: tokio::sync::Mutex::default(),
+            links: GroupLinks::default(),
             presence: Mutex::default(),
             profile: Mutex::default(),
             holder: holder_of(call.access_key(), call.client_id()),

@@ -8,6 +8,8 @@
 //! A forwarded request names the term in which its receiver was master. The receiver passes it on
 //! only if it knows a later term, so no request goes round in a circle.
 
+mod group_links;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -16,12 +18,13 @@ use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use futures::FutureExt as _;
-use protocol::body::{HeartbeatData, ProducerData};
+use protocol::body::{HeartbeatData, ProducerData, TopicRouteData};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::server::RemotingRequestView;
 use remoting::{Connection, RemotingClient};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::group_links::GroupLinks;
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
@@ -153,13 +156,8 @@ impl RequestForwarder {
             let delay = waits.then(|| self.hold()).flatten();
             return delay.map_or(ForwardDecision::Local, ForwardDecision::Hold);
         }
-        let forwarding = &broker.clients.forwarding;
-        if forwarding.is_closed() {
-            return ForwardDecision::Refuse(unavailable("this broker stops"));
-        }
-        if forwarding.was_frozen(now) {
-            // Its client may have repeated it long ago, and sent newer ones.
-            return ForwardDecision::Refuse(unavailable("this broker was not running for a while"));
+        if let Err(refused) = check_running(broker, now) {
+            return ForwardDecision::Refuse(refused);
         }
         let mut is_connecting = false;
         if let Some(address) = master {
@@ -253,6 +251,19 @@ pub(crate) fn is_serving_master(broker: &BrokerState) -> bool {
     broker.node.is_master() && broker.node.phase() == BrokerLifecyclePhase::Running
 }
 
+/// Fails if this broker must not forward a request that it reads now.
+fn check_running(broker: &BrokerState, now: Instant) -> Result<(), RequestError> {
+    let forwarding = &broker.clients.forwarding;
+    if forwarding.is_closed() {
+        return Err(unavailable("this broker stops"));
+    }
+    if forwarding.was_frozen(now) {
+        // Its client may have repeated it long ago, and sent newer ones.
+        return Err(unavailable("this broker was not running for a while"));
+    }
+    Ok(())
+}
+
 fn master_address(role: &ReplicaRoleState) -> Option<&str> {
     let address = role.master.address.as_deref();
     address.filter(|_| role.role != ReplicaRole::Master)
@@ -310,37 +321,45 @@ pub(crate) struct MasterLink {
 }
 
 impl MasterLink {
-    fn open(
-        broker: &BrokerState,
-        client: &impl ForwardedClient,
-        term: u64,
-        address: String,
-    ) -> Arc<Self> {
-        let link = Arc::new(Self {
+    fn new(broker: &BrokerState, term: u64, address: String) -> Arc<Self> {
+        Arc::new(Self {
             term,
             address,
             client: broker.node.client(),
             connection: OnceLock::new(),
             unanswered: AtomicUsize::new(0),
             retired: CancellationToken::new(),
-        });
+        })
+    }
+
+    /// A link over which the master can reach the client, too. It connects in the background.
+    fn open(
+        broker: &BrokerState,
+        client: &impl ForwardedClient,
+        term: u64,
+        address: String,
+    ) -> Arc<Self> {
+        let link = Self::new(broker, term, address);
         let handler = client.request_handler();
         link.client.set_handler(move |master, request| {
             handler(master, request);
             None
         });
         let (opening, heartbeat) = (Arc::clone(&link), link_heartbeat(broker, client.id()));
-        tokio::spawn(async move {
-            let connected = opening.client.connection(&opening.address).await;
-            let connection = connected
-                .inspect_err(|error| tracing::debug!(%error, "cannot forward to the master"))
-                .ok();
-            if let Some((connection, heartbeat)) = connection.as_ref().zip(heartbeat) {
-                connection.oneway(heartbeat);
-            }
-            let _ = opening.connection.set(connection);
-        });
+        tokio::spawn(async move { opening.connect(heartbeat).await });
         link
+    }
+
+    /// Opens the connection, with `first` as its first request. Returns whether that has worked.
+    async fn connect(&self, first: Option<RemotingCommand>) -> bool {
+        let connected = self.client.connection(&self.address).await;
+        let connection = connected
+            .inspect_err(|error| tracing::debug!(%error, "cannot forward to the master"))
+            .ok();
+        if let Some((connection, first)) = connection.as_ref().zip(first) {
+            connection.oneway(first);
+        }
+        self.connection.get_or_init(|| connection).is_some()
     }
 
     fn connection(&self) -> Option<&Arc<Connection>> {
@@ -477,7 +496,10 @@ pub(crate) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
 
 /// The address of the master of a broker group, as the route of this topic has it.
 pub(crate) async fn master_of(broker: &BrokerState, topic: &str, name: &str) -> Option<String> {
-    let route = broker.routes.topic_route(topic).await?;
+    master_in(&*broker.routes.topic_route(topic).await?, name)
+}
+
+fn master_in(route: &TopicRouteData, name: &str) -> Option<String> {
     let group = route
         .broker_datas
         .iter()

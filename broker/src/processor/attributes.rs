@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
+use broker_core::metadata::topic::placement::{ORDER_QUEUES, OrderQueues};
 use broker_core::metadata::topic::validate_name;
+use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::lite;
 use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
@@ -57,6 +59,14 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable("reserve.time", |value| in_range(value, -1, i64::MAX)),
     AttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
+    }),
+    // Our own. Brokers write the second, and it is a part of a topic that is copied.
+    AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
+        one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
+    }),
+    AttributeSpec::changeable(ORDER_QUEUES, |value| match value.parse::<OrderQueues>() {
+        Ok(_) => Ok(()),
+        Err(error) => Err(error.to_string()),
     }),
 ];
 

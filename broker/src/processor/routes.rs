@@ -451,6 +451,9 @@ const ROUTES: &[RequestDispatchEntry] = &[
         runtime_info::get_broker_runtime_info,
     )
     .needs(RequiredPermission::cluster(A::GET).for_users()),
+    RequestDispatchEntry::inline(code::GET_ORDER_QUEUES, topics::get_order_queues)
+        .on_master()
+        .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
         .on_master()
         .needs(RequiredPermission::cluster(A::GET)),

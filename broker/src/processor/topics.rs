@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::metadata::topic::placement::set_default_placement;
 use broker_core::metadata::topic::{STATE_TOPIC, validate_config, validate_name};
 use broker_core::node::role::ReplicaRole;
 use protocol::body::{
@@ -20,6 +21,7 @@ use super::handler::{
 use super::users::check_quota_change;
 use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
+use crate::placement;
 
 /// UPDATE_AND_CREATE_TOPIC (17).
 pub(crate) fn update_and_create_topic(
@@ -74,7 +76,7 @@ fn create_or_change(
     check_topic_name(broker, name)?;
     let before = broker.metadata.topics.get(name);
     let known = before.as_ref().map(|topic| topic.config.attributes.clone());
-    let config = TopicConfig {
+    let mut config = TopicConfig {
         topic_name: name.to_owned(),
         read_queue_nums: request.number_or("readQueueNums", TopicConfig::default().read_queue_nums),
         write_queue_nums: request
@@ -94,6 +96,7 @@ fn create_or_change(
         )
         .map_err(RequestError::system_error)?,
     };
+    add_defaults(broker, &mut config);
     validate_config(&config).map_err(invalid)?;
     check_quota(broker, request, name, Some(&config))?;
     tracing::info!(topic = name, ?config, "create or change a topic");
@@ -121,11 +124,19 @@ pub(crate) fn update_and_create_topic_list(
         )
         .map_err(RequestError::system_error)?;
         config.mapping_detail = mapping_of(broker, &config.topic_name);
+        add_defaults(broker, config);
         validate_config(config).map_err(invalid)?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
     }
     broker.metadata.topics.update(list.topic_config_list)?;
     ok()
+}
+
+/// Adds the attributes that a topic gets without being asked.
+fn add_defaults(broker: &BrokerState, config: &mut TopicConfig) {
+    let before = broker.metadata.topics.get(&config.topic_name);
+    let checks_types = broker.node.config().enable_topic_message_type_check;
+    set_default_placement(before.as_ref().map(|t| &t.config), config, checks_types);
 }
 
 /// Refuses a change or deletion of the topic that changes its quota, unless the sender may do that.
@@ -271,6 +282,17 @@ pub(crate) fn get_topic_config(
             format!("No topic in this broker. topic: {name}"),
         )),
     }
+}
+
+/// GET_ORDER_QUEUES (20202), from the master of another group.
+pub(crate) fn get_order_queues(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    if request.flag(placement::HAS_CHANGED) {
+        broker.metadata.topics.placement_rounds.request();
+    }
+    ok_json(&placement::own_table(broker))
 }
 
 /// GET_SYSTEM_TOPIC_LIST_FROM_BROKER (305).

@@ -30,6 +30,7 @@ use tonic_prost::ProstCodec;
 use crate::accounts;
 
 mod forwarding;
+mod owners;
 mod proxy_protocol;
 mod routes;
 mod shared_service;

@@ -108,6 +108,7 @@ keys! {
 
     Dynamic important "defaultTopicQueueNums" default_topic_queue_nums: i32 = 8 => 1..=MAX_QUEUES_PER_TOPIC, "queues of the template topic TBW102, and so the most queues of a topic that a send creates";
     Dynamic important "autoCreateTopicEnable" auto_create_topic_enable: bool = true, "a send to an unknown topic creates it";
+    Dynamic "lostBrokerGroups" lost_broker_groups: String = String::new(), "broker names, separated by `;`, that will not come back: their message groups and lite topics go to the other groups (RocketCluster's own key)";
     Dynamic "autoCreateTopicOnAllMasters" auto_create_topic_on_all_masters: bool = true, "a topic that a send creates is created on every master of the cluster (RocketCluster's own key)";
     Dynamic important "autoCreateSubscriptionGroup" auto_create_subscription_group: bool = true, "the first heartbeat of a consumer creates its group";
     AtStart "clusterTopicEnable" cluster_topic_enable: bool = true, "allow clients to use the topic with the name of the cluster";

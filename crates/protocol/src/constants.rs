@@ -4,6 +4,12 @@
 pub const MASTER_ID: i64 = 0;
 /// The name server's KV namespace that lists the queues of ordered topics.
 pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
+/// Our own attribute of a topic: among which queues a message group of gRPC clients gets its own.
+pub const ORDER_PLACEMENT: &str = "order.placement";
+/// Value of [`ORDER_PLACEMENT`]: those of all broker groups, as with upstream's proxy in cluster mode.
+pub const PLACEMENT_CLUSTER: &str = "cluster";
+/// Value of [`ORDER_PLACEMENT`]: those of the broker that the client chooses, as in local mode.
+pub const PLACEMENT_BROKER: &str = "broker";
 /// The topic whose configuration automatically created topics inherit.
 pub const AUTO_CREATE_TOPIC_KEY_TOPIC: &str = "TBW102";
 /// Prefix of a consumer group's retry topic.

@@ -158,13 +158,14 @@ codes! {
     SWITCH_TIMER_ENGINE = 5001,
     DELETE_TOPIC_IN_BROKER_LIST = 5002,
     DELETE_SUBSCRIPTION_GROUP_LIST = 5003,
-    // Our own codes. Those from 20101 on are about dledger groups, 20201 is for the removal of
-    // brokers, and those from 20301 on are about controller mode.
+    // Our own codes. Those from 20101 on are about dledger groups, those from 20201 on about
+    // broker groups that come and go, and those from 20301 on about controller mode.
     DLEDGER_STATUS = 20101,
     DLEDGER_TRANSFER_LEADERSHIP = 20102,
     DLEDGER_ADD_MEMBER = 20103,
     DLEDGER_REMOVE_MEMBER = 20104,
     GET_UNREAD_MESSAGES = 20201,
+    GET_ORDER_QUEUES = 20202,
     CONTROLLER_MEMBER_HEARTBEAT = 20301,
     CONTROLLER_GROUP_STATUS = 20302,
     FAILOVER_STATUS = 20303,

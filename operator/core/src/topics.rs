@@ -16,14 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use protocol::body::{PERM_READ, PERM_WRITE, PolicyEntryInfo};
+use protocol::constants::{PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::quota::Quota;
 
 use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
 use crate::api::{
-    CleanupPolicy, MessageType, MetadataResourceStatus, RocketConsumerGroup, RocketTopic,
-    RocketUser, RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
+    CleanupPolicy, MessageType, MetadataResourceStatus, OrderPlacement, RocketConsumerGroup,
+    RocketTopic, RocketUser, RocketUserSpec, TopicPermission, VolumeRetentionPolicy,
 };
 use crate::names;
 use crate::plan::scaling::{COMPACTION, FIFO, TopicSummary};
@@ -126,6 +127,10 @@ impl MetadataCustomResource for RocketTopic {
             queues: spec.queues,
             perm: permission,
             message_type,
+            order_placement: spec.order_placement.map(|placement| match placement {
+                OrderPlacement::Cluster => PLACEMENT_CLUSTER,
+                OrderPlacement::Broker => PLACEMENT_BROKER,
+            }),
             cleanup_policy: cleanup,
             quota: spec.quota.as_ref().map(Quota::from),
         });

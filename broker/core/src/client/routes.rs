@@ -50,7 +50,8 @@ impl TopicRouteCache {
         }
     }
 
-    fn admin(&self) -> AdminClient {
+    /// A client for other requests to the same name servers.
+    pub fn admin(&self) -> AdminClient {
         AdminClient::new(self.client.clone(), self.name_servers.lock().clone())
             .with_timeout(TIMEOUT)
     }
@@ -74,9 +75,18 @@ impl TopicRouteCache {
 
     /// The same with the gRPC ports of these brokers. Apache's name servers know none.
     pub async fn grpc_route(&self, topic: &str) -> Option<(Arc<TopicRouteData>, GrpcPortMap)> {
+        self.recent_route(topic, ROUTE_TTL).await
+    }
+
+    /// The same, but the name servers are asked again if their last answer is older than `max_age`.
+    pub async fn recent_route(
+        &self,
+        topic: &str,
+        max_age: Duration,
+    ) -> Option<(Arc<TopicRouteData>, GrpcPortMap)> {
         let known = self.known.lock().get(topic).cloned();
         if let Some((asked, route)) = &known
-            && asked.elapsed() < ROUTE_TTL
+            && asked.elapsed() < max_age
             && *asked >= *self.valid_from.lock()
         {
             return Some(route.clone());

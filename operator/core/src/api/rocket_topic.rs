@@ -64,6 +64,10 @@ pub struct RocketTopicSpec {
     /// The kind of messages, which 5.x clients and tools check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message_type: Option<MessageType>,
+    /// Among which queues a message group of gRPC clients gets its own. A change moves most groups.
+    /// Default: Cluster for a new topic; an existing one stays as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order_placement: Option<OrderPlacement>,
     /// What happens to old messages. Default: Delete. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cleanup_policy: Option<CleanupPolicy>,
@@ -93,6 +97,15 @@ pub enum MessageType {
     Delay,
     Transaction,
     Mixed,
+}
+
+/// Among which queues a message group gets its own.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OrderPlacement {
+    /// Those of all broker groups, whatever the language of the producer.
+    Cluster,
+    /// Those of the broker group that the producer chooses.
+    Broker,
 }
 
 /// What happens to old messages.

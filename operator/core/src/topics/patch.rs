@@ -1,6 +1,7 @@
 //! Topics, consumer groups and users as brokers have them, and the fields that an object sets.
 
 use protocol::body::{PolicyEntryInfo, SubscriptionGroupConfig, TopicConfig, UserInfo};
+use protocol::constants::ORDER_PLACEMENT;
 use protocol::quota::Quota;
 
 use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
@@ -104,6 +105,7 @@ pub(super) struct TopicPatch {
     pub(super) queues: Option<i32>,
     pub(super) perm: Option<i32>,
     pub(super) message_type: Option<&'static str>,
+    pub(super) order_placement: Option<&'static str>,
     pub(super) cleanup_policy: Option<&'static str>,
     pub(super) quota: Option<Quota>,
 }
@@ -123,6 +125,7 @@ impl TopicPatch {
         let cleanup_policy = self.cleanup_policy.filter(|_| before.is_none());
         for (key, value) in [
             (MESSAGE_TYPE, self.message_type),
+            (ORDER_PLACEMENT, self.order_placement),
             (CLEANUP_POLICY, cleanup_policy),
         ] {
             if let Some(value) = value {

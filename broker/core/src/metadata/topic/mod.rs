@@ -5,6 +5,7 @@
 //! and its version, so a registration always sends a matching pair.
 
 mod mapping_file;
+pub mod placement;
 mod table;
 
 use std::collections::{BTreeMap, HashMap};
@@ -24,6 +25,7 @@ use protocol::lite;
 use protocol::quota::Quota;
 use store::{Clock, ConsumeQueue, MessageStore};
 
+use self::placement::{PlacementRounds, TopicPlacement, is_placed};
 pub use self::table::TopicTable;
 use self::table::{TopicSet, TopicsFile};
 use crate::config_file;
@@ -132,6 +134,8 @@ pub struct Topic {
     pub is_lite: bool,
     /// Enforces the quota in the attributes, if there is one.
     pub quota: Option<Arc<QuotaLimiter>>,
+    /// Set if its message groups or lite topics are spread over all broker groups.
+    pub placement: Option<Box<TopicPlacement>>,
     /// Whether the name servers know the topic. Until then, responses to its sends are delayed for
     /// a moment, so that a client that then asks for the route finds it.
     announced: AtomicBool,
@@ -167,6 +171,7 @@ impl Topic {
             may_be_sent_to: may_be_sent_to(&config.topic_name),
             is_compacted: is_compacted(&config),
             is_lite: lite::is_parent(&config.attributes),
+            placement: TopicPlacement::new(&config, before),
             announced: AtomicBool::new(before.is_some_and(Self::is_registered)),
             config,
             touched,
@@ -302,6 +307,8 @@ pub struct TopicConfigManager {
     clock: Arc<dyn Clock>,
     registrar: NamesrvRegistrar,
     agreement: Arc<dyn MetadataCommitter>,
+    /// The rounds that keep each [`TopicPlacement`] up to date.
+    pub placement_rounds: PlacementRounds,
 }
 
 impl TopicConfigManager {
@@ -359,6 +366,7 @@ impl TopicConfigManager {
             clock,
             registrar,
             agreement,
+            placement_rounds: PlacementRounds::default(),
         })
     }
 
@@ -414,12 +422,17 @@ impl TopicConfigManager {
             .propose(MetadataChangeBatch::of_topics(configs.iter().cloned()))?;
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
+        let mut concerns_others = false;
         for config in configs {
             let existing = before.get(&config.topic_name).map(|t| &**t);
+            concerns_others |= is_placed(&config) || existing.is_some_and(|t| is_placed(&t.config));
             topics.put(Arc::new(Topic::new(config, existing)));
         }
         self.publish(&before, topics);
         self.registrar.topics_changed(names);
+        if concerns_others {
+            self.placement_rounds.announce();
+        }
         Ok(())
     }
 
@@ -637,12 +650,15 @@ impl TopicConfigManager {
             ..MetadataChangeBatch::default()
         })?;
         let before = self.table.load_full();
-        if before.get(topic).is_none() {
+        let Some(deleted) = before.get(topic) else {
             return Ok(false);
-        }
+        };
         let mut topics = before.topics.clone();
         topics.remove(topic);
         self.publish(&before, topics);
+        if deleted.placement.is_some() {
+            self.placement_rounds.announce();
+        }
         self.registrar.register_all();
         Ok(true)
     }

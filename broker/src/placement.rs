@@ -1,0 +1,148 @@
+//! Keeps the list of all queues of each ordered topic up to date, by asking the masters of the other
+//! broker groups. The rules are in [`broker_core::metadata::topic::placement`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin::AdminError;
+use broker_core::BrokerState;
+use broker_core::metadata::topic::placement::{OrderQueues, TopicPlacement};
+use broker_core::metadata::topic::{Topic, perm};
+use futures::future::join_all;
+use protocol::{RemotingCommand, request_code, response_code};
+use tokio_util::sync::CancellationToken;
+
+use crate::messaging::forward::FORWARD_TIMEOUT;
+
+/// The ext field of GET_ORDER_QUEUES with which a master says that its own queues have changed.
+pub(crate) const HAS_CHANGED: &str = "hasChanged";
+/// Time between rounds that nothing has asked for. They make up for lost announcements.
+const ROUND_INTERVAL: Duration = Duration::from_secs(30);
+/// The same after a round that has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The response to GET_ORDER_QUEUES: [`OrderQueues`] as text, by topic.
+type OrderQueuesTable = BTreeMap<String, String>;
+
+/// What this group tells the others.
+pub(crate) fn own_table(broker: &BrokerState) -> OrderQueuesTable {
+    let table = broker.metadata.topics.table();
+    let rows = table.iter().filter_map(|topic| {
+        let mut queues = topic.placement.as_ref()?.queues.clone().unwrap_or_default();
+        queues.set(broker.node.name(), own_queues(broker, topic));
+        Some((topic.name().to_owned(), queues.to_string()))
+    });
+    rows.collect()
+}
+
+/// Only settings count. A name server also shows queues as read-only while a broker is restarted.
+fn own_queues(broker: &BrokerState, topic: &Topic) -> i32 {
+    if perm::is_writable(broker.node.config().broker_permission) {
+        topic.config.writable_queues()
+    } else {
+        0
+    }
+}
+
+/// Runs rounds until `stop` is cancelled.
+pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
+    let topics = &broker.metadata.topics;
+    let rounds = &topics.placement_rounds;
+    let running = async {
+        let (mut roles, mut has_news) = (broker.node.role.subscribe(), false);
+        topics.announce_placement();
+        loop {
+            has_news |= rounds.begin();
+            let is_needed = broker.node.is_master() && (has_news || topics.has_placed_topics());
+            let is_done = !is_needed || round(&broker, &mut has_news).await;
+            rounds.finish();
+            let pause = if is_done {
+                ROUND_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            };
+            tokio::select! {
+                () = rounds.requested() => {}
+                Ok(()) = roles.changed() => topics.announce_placement(),
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    };
+    stop.run_until_cancelled(running).await;
+    rounds.close();
+}
+
+/// Asks the other masters and stores the lists. Clears `has_news` if they were told. Returns whether
+/// all have answered.
+async fn round(broker: &BrokerState, has_news: &mut bool) -> bool {
+    let own = broker.node.name();
+    let (mut masters, is_registered) = registered_masters(broker).await;
+    masters.remove(own);
+    // Before that, the others would not find this broker.
+    let announces = is_registered && std::mem::take(has_news);
+    let request = RemotingCommand::request(request_code::GET_ORDER_QUEUES)
+        .with_ext(HAS_CHANGED, announces.to_string());
+    let calls = masters
+        .values()
+        .map(|address| (broker.masters).invoke(address, request.clone(), FORWARD_TIMEOUT));
+    let responses = join_all(calls).await;
+    let is_complete = is_registered && responses.iter().all(Result::is_ok);
+    let mut tables: Vec<(&str, OrderQueuesTable)> = Vec::new();
+    for (group, response) in masters.keys().zip(responses) {
+        match response {
+            Ok(response) if response.is_success() => match response.json() {
+                Ok(table) => tables.push((group.as_str(), table)),
+                Err(error) => tracing::warn!(group, %error, "cannot read the queues of a group"),
+            },
+            // Apache's broker, or an older one of ours.
+            Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => {}
+            Ok(response) => {
+                let remark = response.remark;
+                tracing::warn!(group, remark, "a group does not tell its queues");
+            }
+            Err(error) => tracing::debug!(group, %error, "a group does not tell its queues"),
+        }
+    }
+
+    let config = broker.node.config();
+    let lost = config.lost_broker_groups.split(';').map(str::trim);
+    let lost: Vec<&str> = lost.filter(|group| *group != own).collect();
+    let next = |topic: &Topic, placement: &TopicPlacement| {
+        let first = || is_complete.then(OrderQueues::default);
+        let mut queues = placement.queues.clone().or_else(first)?;
+        let list = |table: &OrderQueuesTable| table.get(topic.name())?.parse::<OrderQueues>().ok();
+        let answers = Vec::from_iter(tables.iter().map(|(group, table)| (*group, list(table))));
+        queues.merge(&answers, &lost);
+        queues.set(own, own_queues(broker, topic));
+        Some(queues)
+    };
+    let since = broker.metadata.agreement.current_version();
+    match broker.metadata.topics.update_order_queues(next) {
+        Ok(false) => is_complete,
+        Ok(true) => broker.wait_for_metadata(since).await.is_ok() && is_complete,
+        Err(error) => {
+            tracing::debug!(?error, "the queues for ordered messages were not stored");
+            false
+        }
+    }
+}
+
+/// The addresses of the masters of this cluster by broker name, and whether they can be all: a name
+/// server that does not know this group has only just started, or this broker has.
+async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, bool) {
+    let cluster = &broker.node.settings.raw.broker_cluster_name;
+    match broker.routes.admin().masters(Some(cluster)).await {
+        Ok(masters) => {
+            let is_registered = masters.contains_key(broker.node.name());
+            (masters, is_registered)
+        }
+        Err(AdminError::ClusterNotFound { .. }) => (BTreeMap::new(), false),
+        Err(error) => {
+            tracing::debug!(%error, "no name server has told the masters");
+            // A broker can serve gRPC clients without name servers.
+            let is_alone = !broker.node.registrar.state().ever_registered();
+            (BTreeMap::new(), is_alone)
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! A message group has one queue among those of all broker groups, whichever broker gets it.
+
+use std::collections::BTreeMap;
+
+use broker::Broker;
+use broker_core::metadata::topic::placement::queue_of_key;
+use harness::{TIMEOUT, name_server_config};
+use namesrv::{NameServer, NamesrvConfig};
+use tempfile::TempDir;
+
+use super::shared_service::{PERMISSIONS, with_accounts};
+use super::*;
+
+const TOPIC: &str = "own";
+const FIFO: &str = "+message.type=FIFO";
+const KEYS: usize = 16;
+
+/// A broker name and a queue id.
+type QueuePlace = (&'static str, i32);
+
+/// Single masters with access control, and their name server.
+struct BrokerGroups {
+    directory: TempDir,
+    name_server: NameServer,
+    brokers: BTreeMap<&'static str, (Arc<Broker>, GrpcTestClient)>,
+}
+
+impl BrokerGroups {
+    async fn start(names: &[&'static str]) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let config = NamesrvConfig {
+            listen_port: free_port(),
+            ..name_server_config(directory.path())
+        };
+        let mut groups = Self {
+            name_server: NameServer::start(config).await.unwrap(),
+            directory,
+            brokers: BTreeMap::new(),
+        };
+        for name in names {
+            groups.start_broker(name).await;
+        }
+        groups
+    }
+
+    /// It gets other ports each time.
+    async fn start_broker(&mut self, name: &'static str) {
+        let directory = self.directory.path().join(name);
+        std::fs::create_dir_all(&directory).unwrap();
+        let config = BrokerConfig {
+            broker_name: name.to_owned(),
+            broker_ip1: "127.0.0.1".to_owned(),
+            namesrv_addr: self.name_server.address().to_string(),
+            shutdown_drain_ms: 0,
+            ..with_accounts(&directory, PERMISSIONS)
+        };
+        let port = config.grpc_server_port;
+        let broker = start_broker(config).await;
+        let admin = self.admin();
+        eventually("the registration", async || {
+            admin.masters(None).await.unwrap().contains_key(name)
+        })
+        .await;
+        let client = GrpcTestClient::connect(port, "client").await;
+        self.brokers
+            .insert(name, (broker, client.signed_as("somebody")));
+    }
+
+    async fn stop_broker(&mut self, name: &str) {
+        self.brokers.remove(name).unwrap().0.shutdown().await;
+    }
+
+    /// The new one knows nothing. Brokers that run must be restarted, too.
+    async fn restart_name_server(mut self) -> Self {
+        let config = NamesrvConfig {
+            listen_port: self.name_server.address().port(),
+            ..name_server_config(self.directory.path())
+        };
+        self.name_server.shutdown().await;
+        self.name_server = NameServer::start(config).await.unwrap();
+        self
+    }
+
+    fn admin(&self) -> AdminClient {
+        let address = self.name_server.address().to_string();
+        AdminClient::new(RemotingClient::default(), address).with_timeout(TIMEOUT)
+    }
+
+    async fn command(&self, name: &str, request: RemotingCommand) {
+        let administrator = accounts::client(&self.brokers[name].0, "administrator", "secret-2");
+        let response = administrator.call(request).await;
+        assert!(response.is_success(), "{response:?}");
+    }
+
+    async fn update_topic(&self, name: &str, queues: i32, attributes: &str) {
+        let request = accounts::create(TOPIC)
+            .with_ext("readQueueNums", queues.to_string())
+            .with_ext("writeQueueNums", queues.to_string())
+            .with_ext("attributes", attributes);
+        self.command(name, request).await;
+    }
+
+    async fn configure(&self, name: &str, line: &'static str) {
+        let request = RemotingCommand::request(request_code::UPDATE_BROKER_CONFIG);
+        self.command(name, request.with_body(line)).await;
+    }
+
+    /// The number of messages in each queue.
+    fn lengths(&self) -> BTreeMap<QueuePlace, i64> {
+        let mut lengths = BTreeMap::new();
+        for (name, (broker, _)) in &self.brokers {
+            let length = |id| broker.state.store.max_offset(TOPIC, id).max(0);
+            lengths.extend((0..8).map(|id| ((*name, id), length(id))));
+        }
+        lengths
+    }
+
+    /// Sends a message of each key to one broker. Returns its queue, or the code of its refusal.
+    async fn places(&self, through: &str) -> Vec<Result<QueuePlace, i32>> {
+        let mut places = Vec::new();
+        for key in keys() {
+            let before = self.lengths();
+            let sent = self.brokers[through].1.send(TOPIC, "m", of_group(&key));
+            let (sent, mut grown) = (sent.await, self.lengths());
+            grown.retain(|place, length| before[place] != *length);
+            places.push(match sent.status.unwrap().code {
+                code::OK => {
+                    let (place, length) = grown.pop_first().unwrap();
+                    assert_eq!(sent.offset, length - 1);
+                    Ok(place)
+                }
+                refusal => Err(refusal),
+            });
+            assert_eq!(grown, BTreeMap::new());
+        }
+        places
+    }
+
+    /// Waits until a broker has heard of a change on another one.
+    async fn until_listed(&self, name: &str, other: &str, count: i32) {
+        let topics = &self.brokers[name].0.state.metadata.topics;
+        eventually("the number of queues", async || {
+            let topic = topics.get(TOPIC).unwrap();
+            let queues = &topic.placement.as_ref().unwrap().queues;
+            queues.as_ref().map(|q| q.queues_of(other)) == Some(count)
+        })
+        .await;
+    }
+
+    async fn stop(self) {
+        for (broker, _) in self.brokers.into_values() {
+            broker.shutdown().await;
+        }
+        self.name_server.shutdown().await;
+    }
+}
+
+fn keys() -> impl Iterator<Item = String> {
+    (0..KEYS).map(|number| format!("order-{number}"))
+}
+
+fn of_group(key: &str) -> SystemProperties {
+    SystemProperties {
+        message_group: Some(key.to_owned()),
+        ..SystemProperties::default()
+    }
+}
+
+/// The queue of each key if the groups have so many.
+fn spread(groups: &[(&'static str, i32)]) -> Vec<Result<QueuePlace, i32>> {
+    let queues = |&(name, count): &(&'static str, i32)| (0..count).map(move |id| (name, id));
+    let all: Vec<QueuePlace> = groups.iter().flat_map(queues).collect();
+    let place = |key: String| Ok(all[queue_of_key(&key, all.len() as i32) as usize]);
+    keys().map(place).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
+    let groups = BrokerGroups::start(&["a", "b"]).await;
+    groups.update_topic("b", 5, FIFO).await;
+    groups.update_topic("a", 3, FIFO).await;
+    let expected = spread(&[("a", 3), ("b", 5)]);
+    assert_eq!(groups.places("b").await, expected);
+    assert_eq!(groups.places("a").await, expected);
+
+    // One call with messages for both groups.
+    let message = |key: String| Message {
+        topic: Some(Resource::named(TOPIC)),
+        system_properties: Some(SystemProperties {
+            message_id: key.clone(),
+            ..of_group(&key)
+        }),
+        body: key.into(),
+        ..Message::default()
+    };
+    let (mut lengths, client) = (groups.lengths(), &groups.brokers["a"].1);
+    let messages = keys().map(message).collect();
+    let sent: SendMessageResponse =
+        (client.call("SendMessage", SendMessageRequest { messages })).await;
+    assert_eq!(sent.entries.len(), KEYS);
+    for ((key, entry), place) in keys().zip(sent.entries).zip(&expected) {
+        let length = lengths.get_mut(&place.unwrap()).unwrap();
+        assert_eq!((entry.message_id, entry.offset), (key, *length));
+        *length += 1;
+    }
+    assert_eq!(groups.lengths(), lengths);
+
+    // The owner decides about the client's user, not about the broker that has signed.
+    let account = r#"{"accessKey":"somebody","secretKey":"secret-1","topicPerms":["own=SUB"]}"#;
+    let update = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
+    groups.command("b", update.with_body(account)).await;
+    assert_eq!(
+        groups.places("a").await,
+        failing(&expected, "b", code::FORBIDDEN)
+    );
+    assert_eq!(groups.places("b").await, [Err(code::FORBIDDEN); KEYS]);
+    groups.stop().await;
+}
+
+/// The same places, but sends to this group are refused.
+fn failing(
+    places: &[Result<QueuePlace, i32>],
+    group: &str,
+    refusal: i32,
+) -> Vec<Result<QueuePlace, i32>> {
+    let refuse = |place: &Result<QueuePlace, i32>| match place {
+        Ok((name, _)) if *name == group => Err(refusal),
+        other => *other,
+    };
+    let refused: Vec<_> = places.iter().map(refuse).collect();
+    assert_ne!(refused, places);
+    refused
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
+    let mut groups = BrokerGroups::start(&["a", "b"]).await;
+    // Each refusal takes half a second, so the group that leaves has few keys.
+    groups.update_topic("b", 7, FIFO).await;
+    groups.update_topic("a", 1, FIFO).await;
+    groups.until_listed("b", "a", 1).await;
+    let expected = spread(&[("a", 1), ("b", 7)]);
+    groups.stop_broker("a").await;
+    groups.stop_broker("b").await;
+    let mut groups = groups.restart_name_server().await;
+    groups.start_broker("b").await;
+    let refused = failing(&expected, "a", code::HA_NOT_AVAILABLE);
+    assert_eq!(groups.places("b").await, refused);
+    groups.start_broker("a").await;
+    assert_eq!(groups.places("b").await, expected);
+
+    // A group that has never met the absent one hears of it from the others.
+    groups.stop_broker("a").await;
+    groups.start_broker("c").await;
+    groups.update_topic("c", 2, FIFO).await;
+    groups.until_listed("c", "a", 1).await;
+    for name in ["b", "c"] {
+        groups.configure(name, "lostBrokerGroups=a").await;
+    }
+    groups.until_listed("b", "a", 0).await;
+    groups.until_listed("b", "c", 2).await;
+    assert_eq!(groups.places("b").await, spread(&[("b", 7), ("c", 2)]));
+    groups.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_follow_the_settings_of_the_groups() {
+    let groups = BrokerGroups::start(&["a", "b"]).await;
+    // A topic of an earlier version has no attribute, which means the same.
+    for name in ["a", "b"] {
+        let attributes = format!("{FIFO},+order.placement=broker");
+        groups.update_topic(name, 2, &attributes).await;
+        groups.update_topic(name, 2, "-order.placement").await;
+        groups.update_topic(name, 4, FIFO).await;
+    }
+    assert_eq!(groups.places("a").await, spread(&[("a", 4)]));
+    assert_eq!(groups.places("b").await, spread(&[("b", 4)]));
+    for name in ["a", "b"] {
+        (groups.update_topic(name, 4, "+order.placement=cluster")).await;
+    }
+    assert_eq!(groups.places("a").await, spread(&[("a", 4), ("b", 4)]));
+
+    // Upstream's way to prepare a restart is no setting.
+    let wipe = RemotingCommand::request(request_code::WIPE_WRITE_PERM_OF_BROKER);
+    let name_server = groups.name_server.address().to_string();
+    let (admin, wipe) = (groups.admin(), wipe.with_ext("brokerName", "b"));
+    admin.call(&name_server, wipe).await.unwrap();
+    groups.update_topic("a", 6, "").await;
+    let both = spread(&[("a", 6), ("b", 4)]);
+    assert_eq!(groups.places("a").await, both);
+
+    // This is how the operator closes a group, and opens it again.
+    groups.configure("b", "brokerPermission=4").await;
+    for name in ["a", "b"] {
+        groups.until_listed(name, "b", 0).await;
+        groups.until_listed(name, "a", 6).await;
+        assert_eq!(groups.places(name).await, spread(&[("a", 6)]));
+    }
+    groups.configure("b", "brokerPermission=6").await;
+    groups.until_listed("a", "b", 4).await;
+    assert_eq!(groups.places("a").await, both);
+
+    let delete = RemotingCommand::request(request_code::DELETE_TOPIC_IN_BROKER);
+    groups.command("b", delete.with_ext("topic", TOPIC)).await;
+    groups.until_listed("a", "b", 0).await;
+    assert_eq!(groups.places("a").await, spread(&[("a", 6)]));
+    groups.stop().await;
+}
