@@ -46,7 +46,9 @@ pub use rocket_cluster::{
     RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
 };
 pub use rocket_consumer_group::{RocketConsumerGroup, RocketConsumerGroupSpec};
-pub use rocket_topic::{CleanupPolicy, MessageType, RocketTopic, RocketTopicSpec, TopicPermission};
+pub use rocket_topic::{
+    CleanupPolicy, MessageType, OrderPlacement, RocketTopic, RocketTopicSpec, TopicPermission,
+};
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
 pub use security::{

@@ -105,6 +105,7 @@ const TOPIC: FieldGenerators = &[
     ("queues", "[1, 4]"),
     ("permission", r#"["ReadWrite", "ReadOnly"]"#),
     ("messageType", r#"["Normal", "FIFO"]"#),
+    ("orderPlacement", r#"["Cluster", "Broker"]"#),
     ("cleanupPolicy", r#"["Delete", "Compaction"]"#),
     ("quota", QUOTAS),
     ("whenDeleted", r#"["Retain", "Delete"]"#),
