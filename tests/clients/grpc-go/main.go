@@ -60,13 +60,18 @@ func config(group string) *rmq.Config {
 	return &rmq.Config{Endpoint: host + ":" + port, ConsumerGroup: group, Credentials: &credentials.SessionCredentials{}}
 }
 
-func send(topic string, count int) error {
-	producer, err := rmq.NewProducer(config(""), rmq.WithTopics(topic))
+func startProducer(config *rmq.Config, topic string) (rmq.Producer, error) {
+	producer, err := rmq.NewProducer(config, rmq.WithTopics(topic))
 	if err != nil {
-		return err
+		return nil, err
 	}
 	producer.SetRequestTimeout(request)
-	if err := producer.Start(); err != nil {
+	return producer, producer.Start()
+}
+
+func send(topic string, count int) error {
+	producer, err := startProducer(config(""), topic)
+	if err != nil {
 		return err
 	}
 	defer producer.GracefulStop()
@@ -164,6 +169,10 @@ func push() error {
 }
 
 func main() {
+	if os.Args[1] == "agent" {
+		(&agent{endpoint: os.Args[2], topic: os.Args[3], group: os.Args[4]}).run()
+		return
+	}
 	passed, failed := 0, 0
 	for name, scenario := range map[string]func() error{"simple": simple, "push": push} {
 		began := time.Now()

@@ -1,0 +1,66 @@
+package rocketcluster.clients;
+
+import java.nio.charset.StandardCharsets;
+import java.time.Duration;
+import java.util.Scanner;
+import org.apache.rocketmq.client.apis.ClientConfiguration;
+import org.apache.rocketmq.client.apis.ClientException;
+import org.apache.rocketmq.client.apis.ClientServiceProvider;
+import org.apache.rocketmq.client.apis.consumer.ConsumeResult;
+import org.apache.rocketmq.client.apis.consumer.LitePushConsumer;
+import org.apache.rocketmq.client.apis.message.MessageBuilder;
+import org.apache.rocketmq.client.apis.producer.Producer;
+
+/** Does what grpc-order/main.py commands. It starts each client when it is first needed. */
+public final class Agent {
+    private static final ClientServiceProvider PROVIDER = ClientServiceProvider.loadService();
+
+    private final ClientConfiguration configuration;
+    private final String topic;
+    private final String group;
+    private Producer producer;
+    private LitePushConsumer consumer;
+
+    private Agent(String endpoint, String topic, String group) {
+        // The default of 3 s is too short for a busy machine.
+        configuration = ClientConfiguration.newBuilder().setEndpoints(endpoint).setRequestTimeout(Duration.ofSeconds(30)).build();
+        this.topic = topic;
+        this.group = group;
+    }
+
+    public static void main(String[] arguments) {
+        Agent agent = new Agent(arguments[0], arguments[1], arguments[2]);
+        for (Scanner lines = new Scanner(System.in); lines.hasNextLine(); ) {
+            String[] words = lines.nextLine().split(" ");
+            try {
+                if (words[0].equals("subscribe")) {
+                    agent.subscribe(words[1]);
+                } else {
+                    agent.send(words[0], words[1], words[2]);
+                }
+                System.out.println("> ok");
+            } catch (ClientException | RuntimeException e) {
+                System.out.println("> failed " + e);
+            }
+        }
+        Runtime.getRuntime().halt(0);
+    }
+
+    private void subscribe(String name) throws ClientException {
+        if (consumer == null) {
+            consumer = PROVIDER.newLitePushConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(group).bindTopic(topic).setMessageListener(message -> {
+                System.out.println("> got " + message.getLiteTopic().orElse("nothing") + " " + StandardCharsets.UTF_8.decode(message.getBody()));
+                return ConsumeResult.SUCCESS;
+            }).build();
+        }
+        consumer.subscribeLite(name);
+    }
+
+    private void send(String kind, String name, String body) throws ClientException {
+        if (producer == null) {
+            producer = PROVIDER.newProducerBuilder().setClientConfiguration(configuration).setTopics(topic).build();
+        }
+        MessageBuilder message = PROVIDER.newMessageBuilder().setTopic(topic).setBody(body.getBytes(StandardCharsets.UTF_8));
+        producer.send((kind.equals("fifo") ? message.setMessageGroup(name) : message.setLiteTopic(name)).build());
+    }
+}
