@@ -5,7 +5,7 @@
 # and a dledger group that loses its leader.
 #
 #   tests/clients/run.sh                  everything
-#   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger
+#   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo
 #                                         and those of the directory frameworks: spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1
 #   SCENARIOS=sync,pull tests/clients/run.sh java-4.9.8
 #   SERVERS=java tests/clients/run.sh     the same with upstream servers (SERVERS_VERSION=4.9.7 or 5.3.3), to check the tests themselves
@@ -26,7 +26,7 @@ prepare=
 [ "${1:-}" != prepare ] || { prepare=yes; shift; }
 frameworks=(spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1) # PROFILE-VERSION of frameworks/pom.xml
 parts=("$@")
-[ ${#parts[@]} -gt 0 ] || parts=(java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger)
+[ ${#parts[@]} -gt 0 ] || parts=(java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo)
 servers=${SERVERS:-ours}
 [ $# -gt 0 ] || parts+=("${frameworks[@]}")
 servers_version=${SERVERS_VERSION:-4.9.7}
@@ -57,19 +57,20 @@ for v in 4.9.8 5.3.3; do if has "[!s]*-$v" || has "secured-$v" || { [ $v = 5.3.3
 for v in 4.9.7 5.3.3; do
   if has "store-$v" || has replication || { [ $v = 4.9.7 ] && has dledger; } || { [ "$servers" = java ] && [ "$servers_version" = $v ]; }; then packages+=("servers $v java/servers"); fi
 done
-if has grpc-java || has grpc-restart || has grpc-dledger; then packages+=("grpc-java 5.2.2 grpc-java"); fi
+has_agents() { has grpc-fifo || has grpc-lite; } # these parts use the 5.x clients of four languages
+if has_agents || has grpc-java || has grpc-restart || has grpc-dledger; then packages+=("grpc-java 5.2.2 grpc-java"); fi
 for p in "${packages[@]+"${packages[@]}"}"; do package $p || exit 1; done
 if has go || has dledger || has secured-go; then now "the Go client"; (cd go && go build -o "$out/go-clients" .) || { say "go build failed"; exit 1; }; fi
-if has grpc-go; then now "the 5.x client for Go"; (cd grpc-go && go build -o "$out/grpc-go-clients" .) || { say "go build failed"; exit 1; }; fi
+if has_agents || has grpc-go; then now "the 5.x client for Go"; (cd grpc-go && go build -o "$out/grpc-go-clients" .) || { say "go build failed"; exit 1; }; fi
 if has grpc-rust; then
   now "the 5.x client for Rust"
   cargo build --locked -q --manifest-path grpc-rust/Cargo.toml --target-dir "$out/grpc-rust-target" || { say "cargo could not build the client"; exit 1; }
 fi
 for p in python node grpc-python grpc-node; do # not every machine has these programs, or a package of the C++ client
-  if has $p && ! $p/run.sh "$out"; then
+  if { has $p || { [[ $p = grpc-* ]] && has_agents; }; } && ! $p/run.sh "$out"; then
     [ "${CI:-}" != true ] || exit 1
     now "skipped: $p"
-    for i in "${!parts[@]}"; do [ "${parts[i]}" != $p ] || unset 'parts[i]'; done
+    for i in "${!parts[@]}"; do case $p:${parts[i]} in "$p:$p" | grpc-*:grpc-fifo | grpc-*:grpc-lite) unset 'parts[i]' ;; esac; done
   fi
 done
 [ -z "$prepare" ] || { rm -rf "$work"; exit 0; }
@@ -296,6 +297,7 @@ begin() { # starts these parts if they are selected
       grpc-go) HOME=$work part "$name" "$out/grpc-go-clients" "${grpc[@]}" ;;
       grpc-restart) part "$name" killed "$name" broker-r $net.31 ;;
       grpc-dledger) part "$name" killed "$name" broker-e $net.41 $net.42 $net.43 ;;
+      grpc-fifo) HOME=$work part "$name" python3 grpc-order/main.py "$out" fifo "${grpc[@]}" ;;
       grpc-rust) HOME=$work part "$name" "$out/grpc-rust-target/debug/grpc-rust-clients" "${grpc[@]}" ;;
       grpc-python | grpc-node) HOME=$work part "$name" "$name/run.sh" "$out" "${grpc[@]}" ;;
       mqadmin-*) part "$name" commands "$name" ;;
@@ -582,10 +584,10 @@ if has 'streams-*'; then start_namesrv $net.8 namesrv-w; fi
 if has grpc-dledger; then start_members broker-e $net.5:$namesrv_port 41; fi
 if has dledger; then start_namesrv $net.3 namesrv-d; start_members broker-d $net.3:$namesrv_port 21; start_old_group; wait_for "the old group's registration" old_one; fi
 # The long parts begin early, so that none of them runs alone at the end.
-begin java-4.9.8 java-5.3.3 store-5.3.3 go replication store-4.9.7 dledger mqadmin-5.3.3 python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-ours users-5.3.3 secured-4.9.8 secured-5.3.3 secured-go
+begin java-4.9.8 java-5.3.3 store-5.3.3 go replication store-4.9.7 dledger mqadmin-5.3.3 python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-ours users-5.3.3 secured-4.9.8 secured-5.3.3 secured-go
 begin "${frameworks[@]}"
 end "${frameworks[@]}"
-end java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours
+end java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours
 begin benchmark-4.9.8 benchmark-5.3.3
 end benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3
 alive

@@ -470,6 +470,12 @@ fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
     assert!(closes.cluster.broker.closed.contains_key(&2));
     let removes = reconcile_after(0, &given_up, &mut seen);
     assert_eq!(removal(&removes), (ScaleInStep::Removing, 2));
+    // Only now the message groups of gRPC clients stop waiting for it.
+    let told = |plan: &ReconcilePlan| {
+        crate::build::broker_dynamic(&plan.cluster, "demo-broker-0-0").remove("lostBrokerGroups")
+    };
+    assert_eq!(told(&closes), None);
+    assert_eq!(told(&removes).as_deref(), Some("broker-2"));
 }
 
 /// Advances the clock, plans, and applies the StatefulSets.
