@@ -5,7 +5,7 @@
 # and a dledger group that loses its leader.
 #
 #   tests/clients/run.sh                  everything
-#   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo
+#   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo grpc-lite
 #                                         and those of the directory frameworks: spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1
 #   SCENARIOS=sync,pull tests/clients/run.sh java-4.9.8
 #   SERVERS=java tests/clients/run.sh     the same with upstream servers (SERVERS_VERSION=4.9.7 or 5.3.3), to check the tests themselves
@@ -26,7 +26,7 @@ prepare=
 [ "${1:-}" != prepare ] || { prepare=yes; shift; }
 frameworks=(spring-2.3.6 spring-grpc-2.3.1 spring-cloud-2023.0.3.3 alibaba-3.5.8 streams-1.1.1) # PROFILE-VERSION of frameworks/pom.xml
 parts=("$@")
-[ ${#parts[@]} -gt 0 ] || parts=(java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo)
+[ ${#parts[@]} -gt 0 ] || parts=(java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo grpc-lite)
 servers=${SERVERS:-ours}
 [ $# -gt 0 ] || parts+=("${frameworks[@]}")
 servers_version=${SERVERS_VERSION:-4.9.7}
@@ -298,6 +298,7 @@ begin() { # starts these parts if they are selected
       grpc-restart) part "$name" killed "$name" broker-r $net.31 ;;
       grpc-dledger) part "$name" killed "$name" broker-e $net.41 $net.42 $net.43 ;;
       grpc-fifo) HOME=$work part "$name" python3 grpc-order/main.py "$out" fifo "${grpc[@]}" ;;
+      grpc-lite) HOME=$work part "$name" lite_failover ;;
       grpc-rust) HOME=$work part "$name" "$out/grpc-rust-target/debug/grpc-rust-clients" "${grpc[@]}" ;;
       grpc-python | grpc-node) HOME=$work part "$name" "$name/run.sh" "$out" "${grpc[@]}" ;;
       mqadmin-*) part "$name" commands "$name" ;;
@@ -468,11 +469,22 @@ killed() { # killed PART BROKER ADDRESS...: the addresses of all members
     number=$((number + 1))
   done
   java "${open[@]}" -Xmx512m -Duser.home="$work" -Drocketcluster.killed="$work/$part.killed" -cp "$out/grpc-java-5.2.2/lib/*" rocketcluster.clients.Grpc "${brokers[@]}" & client=$!
-  wait_for "half of the messages" half_way "$part" $client
-  kill_and_wait "$(cat "$work/$broker$at.pid")"
-  [ $# -gt 1 ] || start_mortal "$broker$at"
-  touch "$work/$part.killed"
-  wait $client
+  kill_half_way "$part" $client "$broker$at" "$([ $# -gt 1 ] || echo again)"
+}
+kill_half_way() { # kill_half_way PART CLIENT-PID NAME [again]: kills a broker after the client has printed "half", and waits for the client
+  wait_for "half of the messages" half_way "$1" "$2"
+  kill_and_wait "$(cat "$work/$3.pid")"
+  [ -z "$4" ] || start_mortal "$3"
+  touch "$work/$1.killed"
+  wait "$2"
+}
+# Lite consumers of four languages on a single master (broker-k) and a dledger group (broker-l), whose master is killed and comes back.
+lite_failover() {
+  local first client
+  wait_for "the single master" master broker-k $net.6:$namesrv_port
+  first=$(master broker-l $net.6:$namesrv_port) || return
+  python3 grpc-order/main.py "$out" lite $net.44:30911:38081 "$first:30911:38081" "$work/grpc-lite.killed" & client=$!
+  kill_half_way grpc-lite $client "broker-l$((${first##*.} - 45))" again
 }
 # A job of rocketmq-streams on two masters of its own, which are killed and restarted between two runs of the job.
 streams() { # streams PART
@@ -582,12 +594,18 @@ if has grpc-restart || has grpc-dledger; then start_namesrv $net.5 namesrv-k; fi
 if has grpc-restart; then start_restarted; fi
 if has 'streams-*'; then start_namesrv $net.8 namesrv-w; fi
 if has grpc-dledger; then start_members broker-e $net.5:$namesrv_port 41; fi
+if has grpc-lite; then
+  start_namesrv $net.6 namesrv-l
+  { namesrv=$net.6:$namesrv_port broker_conf broker-k $net.44 30911; printf '%s\n' brokerClusterName=elected httpPort=0 "bindAddress=$net.44" grpcServerPort=38081; } > "$work/broker-k.conf"
+  start broker-k "$bin/mqbroker" -c "$work/broker-k.conf"
+  start_members broker-l $net.6:$namesrv_port 45
+fi
 if has dledger; then start_namesrv $net.3 namesrv-d; start_members broker-d $net.3:$namesrv_port 21; start_old_group; wait_for "the old group's registration" old_one; fi
 # The long parts begin early, so that none of them runs alone at the end.
-begin java-4.9.8 java-5.3.3 store-5.3.3 go replication store-4.9.7 dledger mqadmin-5.3.3 python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-ours users-5.3.3 secured-4.9.8 secured-5.3.3 secured-go
+begin java-4.9.8 java-5.3.3 store-5.3.3 go replication store-4.9.7 dledger mqadmin-5.3.3 python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo grpc-lite binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-ours users-5.3.3 secured-4.9.8 secured-5.3.3 secured-go
 begin "${frameworks[@]}"
 end "${frameworks[@]}"
-end java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours
+end java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger grpc-fifo grpc-lite binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours
 begin benchmark-4.9.8 benchmark-5.3.3
 end benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3
 alive

@@ -46,7 +46,7 @@ const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
 
 /// How long a receive waits for messages, if the client asks for `asked` and gives the call up
 /// after `timeout`.
-fn poll_time(asked: Option<i64>, timeout: Option<Duration>) -> Duration {
+pub(super) fn poll_time(asked: Option<i64>, timeout: Option<Duration>) -> Duration {
     let asked = asked.and_then(|millis| u64::try_from(millis).ok());
     let poll = asked.map_or(MAX_POLL, Duration::from_millis).min(MAX_POLL);
     timeout.map_or(poll, |left| poll.min(left.saturating_sub(POLL_MARGIN)))
@@ -71,20 +71,26 @@ fn invalid_handle(text: &str) -> Status {
     Status::new(code::INVALID_RECEIPT_HANDLE, text)
 }
 
+fn foreign_handle() -> Status {
+    invalid_handle("the receipt handle is from another broker")
+}
+
 /// Another consumer may have the message by now.
 fn expired_handle() -> Status {
     invalid_handle("the receipt handle has expired, or the message is acknowledged")
 }
 
-fn no_message() -> Status {
+pub(super) fn no_message() -> Status {
     Status::new(code::MESSAGE_NOT_FOUND, "NO_MESSAGE_IN_QUEUE")
 }
 
 impl GrpcGateway {
-    pub(super) async fn receive(
+    /// Receives from this broker group, or lite messages from `other_group`.
+    pub(super) async fn receive_at(
         &self,
         caller: &GrpcCaller,
         request: ReceiveMessageRequest,
+        other_group: Option<&str>,
     ) -> Result<DeliveryStream, Status> {
         let (broker, received) = (&self.broker, Instant::now());
         let session = self.session(caller)?;
@@ -131,13 +137,19 @@ impl GrpcGateway {
         };
         let asked = request.long_polling_timeout.map(|time| time.millis());
         let poll = poll_time(asked, caller.call.timeout());
+        if let Some(group) = other_group {
+            let link = Box::pin(session.links.get(broker, &subject.topic, group)).await?;
+            return Box::pin(self.receive_from_master((group, &link), &subject, options, poll))
+                .await;
+        }
         // Nobody would renew these leases. If one ended, the next message of its queue would be
         // handled at the same time. The consumer finds the master with its next assignment.
         let may_forward = !(is_ordered && is_push);
         if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
         {
             let poll = poll.saturating_sub(received.elapsed());
-            return Box::pin(self.receive_from_master(&link, &subject, options, poll)).await;
+            let master = (broker.node.name(), &link);
+            return Box::pin(self.receive_from_master(master, &subject, options, poll)).await;
         }
         let job = Arc::new(pop_request::validate(
             broker,
@@ -190,7 +202,7 @@ impl GrpcGateway {
 
     async fn receive_from_master(
         &self,
-        link: &Arc<MasterLink>,
+        (group, link): (&str, &Arc<MasterLink>),
         subject: &Authorized<ConsumeRequest<'_>>,
         options: PopOptions<'_>,
         poll: Duration,
@@ -231,7 +243,7 @@ impl GrpcGateway {
             None => DeliveryStream::of_response,
             Some(_) => DeliveryStream::of_lite_response,
         };
-        read(&self.broker, &subject.topic, &response).ok_or_else(|| {
+        read(&self.broker, group, &subject.topic, &response).ok_or_else(|| {
             let text = "the response of the master cannot be read";
             Status::new(code::INTERNAL_SERVER_ERROR, text)
         })
@@ -260,11 +272,15 @@ impl GrpcGateway {
             }
         };
         let mut entries: Vec<_> = request.entries.into_iter().map(entry).collect();
-        let policy = ForwardPolicy::AlsoWithFixedRoles;
-        let outcomes = match self.master_link(&session, policy).await? {
-            None => self.acknowledge_here(&subject, &handles).await?,
-            Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, &handles)).await,
-        };
+        let mut outcomes = Vec::with_capacity(handles.len());
+        for run in handles.chunk_by(|a, b| a.broker_name == b.broker_name) {
+            outcomes.extend(
+                match self.lease_link(&session, &subject.topic, &run[0]).await? {
+                    None => self.acknowledge_here(&subject, run).await?,
+                    Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, run)).await,
+                },
+            );
+        }
         let parsed = entries.iter_mut().filter(|entry| entry.status.is_none());
         for (entry, outcome) in parsed.zip(outcomes) {
             entry.status = Some(outcome);
@@ -354,8 +370,7 @@ impl GrpcGateway {
             ));
         }
         let handle = self.parse_handle(&request.receipt_handle)?;
-        let policy = ForwardPolicy::AlsoWithFixedRoles;
-        let batch = if let Some(link) = self.master_link(&session, policy).await? {
+        let batch = if let Some(link) = self.lease_link(&session, &subject.topic, &handle).await? {
             let header = ChangeInvisibleTimeRequestHeader {
                 topic: stored_topic(&subject, &handle),
                 consumer_group: subject.group.to_string(),
@@ -420,6 +435,9 @@ impl GrpcGateway {
             request.topic,
         )?;
         let handle = self.parse_handle(&request.receipt_handle)?;
+        if *handle.broker_name != *self.broker.node.name() {
+            return Err(foreign_handle());
+        }
         pop_request::on_master(&self.broker)?;
         leases::loaded(&self.broker).await;
         // Both steps are taken also if the client stops waiting.
@@ -471,10 +489,10 @@ impl GrpcGateway {
         let handle: ReceiptHandle = text
             .parse()
             .map_err(|_| invalid_handle("this is no receipt handle"))?;
-        if *handle.broker_name == *self.broker.node.name() {
+        if *handle.broker_name == *self.broker.node.name() || handle.lite_topic.is_some() {
             Ok(handle)
         } else {
-            Err(invalid_handle("the receipt handle is from another broker"))
+            Err(foreign_handle())
         }
     }
 

@@ -82,6 +82,7 @@ impl DeliveryStream {
     /// The messages in the master's response to a pop; `None` if it cannot be read.
     pub(super) fn of_response(
         broker: &BrokerState,
+        broker_name: &str,
         topic: &str,
         response: &RemotingCommand,
     ) -> Option<Self> {
@@ -109,11 +110,8 @@ impl DeliveryStream {
                 repeats.extend(count.and_then(|count| count.parse::<u16>().ok()));
             }
             let handle = format!(
-                "{start} {} {} {} {source} {} {queue} ",
-                header.pop_time,
-                header.invisible_time,
-                header.revive_qid,
-                broker.node.name()
+                "{start} {} {} {} {source} {broker_name} {queue} ",
+                header.pop_time, header.invisible_time, header.revive_qid,
             );
             stream.parts.push(DeliveredBatch {
                 records: begin..end,
@@ -128,6 +126,7 @@ impl DeliveryStream {
     /// The same for a pop from lite topics, whose response has no batches.
     pub(super) fn of_lite_response(
         broker: &BrokerState,
+        broker_name: &str,
         topic: &str,
         response: &RemotingCommand,
     ) -> Option<Self> {
@@ -144,7 +143,7 @@ impl DeliveryStream {
             invisible_ms: header.invisible_time,
             revive_queue_id: header.revive_qid,
             queue: PopQueueId::LITE,
-            broker_name: broker.node.name().into(),
+            broker_name: broker_name.into(),
             offset: 0,
             lite_topic: None,
         };

@@ -84,13 +84,13 @@ impl GrpcGateway {
             offset_option: request.offset_option.and_then(offset_option_of),
         };
         let _in_order = session.lite_changes.lock().await;
-        self.change_lite_subscriptions(caller, &session, change)
+        self.change_lite_subscriptions_everywhere(caller, &session, change)
             .await?;
         Ok(SyncLiteSubscriptionResponse::default())
     }
 
     /// Carries out an authorized change in this broker group.
-    async fn change_lite_subscriptions(
+    pub(super) async fn change_lite_subscriptions(
         &self,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,

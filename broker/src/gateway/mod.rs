@@ -6,6 +6,7 @@ mod consumer;
 mod delivery;
 mod forward;
 mod lite;
+mod lite_groups;
 mod messages;
 mod owner;
 mod producer;
@@ -35,6 +36,7 @@ use self::consumer::MAX_POLL;
 use self::route::GrpcEndpointMapping;
 use self::session::{GroupMembership, GrpcSession, TICK, is_push_consumer};
 use crate::authorization::{Authorizer, ClientProtocol, Principal, UnverifiedCaller};
+use crate::messaging::forward::GroupLinks;
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
 const REQUEST_BYTES: usize = 130 << 20;
@@ -52,6 +54,8 @@ struct GrpcGateway {
     way: GrpcEndpointMapping,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
+    /// For changes of subscriptions, which no quota slows down.
+    links: GroupLinks,
 }
 
 /// Sessions by user and client id. A user cannot reach the session of another with the same id.
@@ -127,6 +131,7 @@ pub(crate) async fn serve(
         authorizer: Authorizer::of(&broker),
         max_sessions: connections,
         sessions: RwLock::default(),
+        links: GroupLinks::default(),
         broker,
     });
     let limits = GrpcServerLimits {

@@ -64,7 +64,11 @@ impl GrpcGateway {
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
         let count = messages.len();
-        let topic = match self.after_first_round(caller, topic).await {
+        let prepared = async {
+            caller.principal.authorize(Publication(topic.name()))?;
+            self.after_first_round(topic).await
+        };
+        let topic = match prepared.await {
             Ok(topic) => topic,
             Err(status) => return Ok(vec![failed(status); count]),
         };
@@ -107,13 +111,8 @@ impl GrpcGateway {
         Ok(entries)
     }
 
-    /// Checks the permission, and returns the topic as it is after the round for its first send.
-    async fn after_first_round(
-        &self,
-        caller: &GrpcCaller,
-        topic: Arc<Topic>,
-    ) -> Result<Arc<Topic>, Status> {
-        caller.principal.authorize(Publication(topic.name()))?;
+    /// The topic as it is after the round for its first use.
+    pub(super) async fn after_first_round(&self, topic: Arc<Topic>) -> Result<Arc<Topic>, Status> {
         let topics = &self.broker.metadata.topics;
         let rounds = &topics.placement_rounds;
         if let Some(placement) = &topic.placement {

@@ -184,6 +184,8 @@ pub(super) struct GrpcSession {
     pub(super) lite_changes: tokio::sync::Mutex<()>,
     /// For messages that belong to other broker groups.
     pub(super) links: GroupLinks,
+    /// Counts the receives that ask all groups, so that each is the first in turn.
+    pub(super) receives: AtomicUsize,
     presence: Mutex<GrpcClientPresence>,
     profile: Mutex<GrpcClientProfile>,
     holder: PopLeaseHolder,
@@ -256,6 +258,7 @@ impl GrpcSession {
             has_forwarded: AtomicBool::new(false),
             lite_changes: tokio::sync::Mutex::default(),
             links: GroupLinks::default(),
+            receives: AtomicUsize::new(0),
             presence: Mutex::default(),
             profile: Mutex::default(),
             holder: holder_of(call.access_key(), call.client_id()),

@@ -420,7 +420,10 @@ impl MasterLink {
 
     async fn outdated(&self, broker: &BrokerState) {
         let mut roles = broker.node.role.subscribe();
-        let is_other = |role: &Arc<ReplicaRoleState>| master_address(role) != Some(&self.address);
+        // A link to another broker group has the term 0.
+        let is_other = |role: &Arc<ReplicaRoleState>| {
+            self.term != 0 && master_address(role) != Some(&self.address)
+        };
         tokio::select! {
             () = self.retired.cancelled() => {}
             () = broker.clients.forwarding.closed() => {}

@@ -3,12 +3,11 @@
     main.py FOLDER fifo MASTER MASTER         FOLDER has the clients; a master is HOST:PORT:GRPCPORT, in the order of the broker names
     main.py FOLDER lite MASTER MASTER FILE    the second master must be killed after the line "half"; then FILE must be created
 
-Each client runs in an agent, which gets the arguments ENDPOINT TOPIC GROUP and reads commands: "fifo GROUP BODY", "lite NAME BODY" and "subscribe NAME". It answers
-each with "> ok" or "> failed REASON", and prints "> got NAME BODY" for each message that it consumes.
+Each client runs in an agent, which gets the arguments ENDPOINT TOPIC GROUP and reads commands: "fifo GROUP BODY", "lite NAME BODY" and "subscribe NAME". Its consumer
+is a simple one if the group ends with "simple". It answers each command with "> ok" or "> failed REASON", and prints "> got NAME BODY" for each message that it consumes.
 """
 
 import json
-import os
 import queue
 import socket
 import struct
@@ -41,7 +40,7 @@ class Agent:
 
     def __init__(self, language):
         self.language, self.group, self.answers, self.got = language, f"G{TOPIC}_{language}", queue.Queue(), []
-        command = [*AGENTS[language], f"{MASTERS[0][0]}:{MASTERS[0][2]}", TOPIC, self.group]
+        command = [*AGENTS[language.removesuffix("-simple")], f"{MASTERS[0][0]}:{MASTERS[0][2]}", TOPIC, self.group]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, errors="replace")
         threading.Thread(target=self.read, daemon=True).start()
 
@@ -130,7 +129,7 @@ def lite(agents):
     def send(numbers):
         for number in numbers:
             for name in names + late:
-                agents[number % len(agents)].do(f"lite {name} {number}")
+                agents[number % len(AGENTS)].do(f"lite {name} {number}")
 
     def has(agent, wanted, number):
         until(f"message {number} of {wanted} in {agent.language}", lambda: all((name, number) in agent.got for name in wanted))
@@ -160,7 +159,7 @@ def main():
     began, passed = time.monotonic(), 0
     create(17, {"topic": TOPIC, "readQueueNums": QUEUES, "writeQueueNums": QUEUES, "perm": 6, "defaultTopic": "TBW102", "topicFilterType": "SINGLE_TAG", "order": "false",
                 "attributes": f"+message.type={SCENARIO.upper()}"})
-    agents = [Agent(language) for language in os.environ.get("LANGUAGES", " ".join(AGENTS)).split()]
+    agents = [Agent(language) for language in [*AGENTS, *["java-simple", "python-simple"] * (SCENARIO == "lite")]]
     try:
         check = {"fifo": fifo, "lite": lite}[SCENARIO](agents)
         for agent in agents:

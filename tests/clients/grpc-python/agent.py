@@ -3,8 +3,10 @@
 import functools
 import os
 import sys
+import threading
+import time
 
-from rocketmq import ClientConfiguration, ConsumeResult, Credentials, LitePushConsumer, Message, MessageListener, Producer
+from rocketmq import ClientConfiguration, ConsumeResult, Credentials, LitePushConsumer, LiteSimpleConsumer, Message, MessageListener, Producer
 
 ENDPOINT, TOPIC, GROUP = sys.argv[1:]
 CONFIGURATION = ClientConfiguration(ENDPOINT, Credentials(), request_timeout=30)  # the default of 3 s is too short for a busy machine
@@ -20,8 +22,24 @@ class Listener(MessageListener):
         return ConsumeResult.SUCCESS
 
 
+def receive(simple):
+    while True:
+        try:
+            for message in simple.receive(32, 30) or []:
+                Listener().consume(message)
+                simple.ack(message)
+        except Exception as error:
+            print(error, file=sys.stderr)
+            time.sleep(0.1)
+
+
 @functools.cache
 def client(is_consumer):
+    if is_consumer and GROUP.endswith("simple"):
+        simple = LiteSimpleConsumer(TOPIC, CONFIGURATION, GROUP, 5)
+        simple.startup()
+        threading.Thread(target=receive, args=(simple,), daemon=True).start()
+        return simple
     new = LitePushConsumer(CONFIGURATION, GROUP, TOPIC, Listener()) if is_consumer else Producer(CONFIGURATION, (TOPIC,))
     new.startup()
     return new

@@ -1,5 +1,5 @@
-//! The connections of one client to the masters of other broker groups. On a shared connection, a
-//! client that a quota slows down would hold up the others.
+//! Connections to the masters of other broker groups. Each client has its own for messages: on a
+//! shared connection, a client that a quota slows down would hold up the others.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl GroupLinks {
             tokio::time::sleep(PAUSE).await;
         }
         Err(unavailable(&format!(
-            "the queue of this message is on {group}, whose master cannot be reached"
+            "this belongs to the broker group {group}, whose master cannot be reached"
         )))
     }
 

@@ -306,3 +306,72 @@ async fn keys_follow_the_settings_of_the_groups() {
     assert_eq!(groups.places("a").await, spread(&[("a", 6)]));
     groups.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_groups() {
+    let mut groups = BrokerGroups::start(&["a", "b", "c"]).await;
+    let bound = r#"{"groupName":"G","attributes":{"+lite.bind.topic":"own"}}"#;
+    for name in ["a", "b"] {
+        groups.update_topic(name, 4, "+message.type=LITE").await;
+        let create = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP);
+        groups.command(name, create.with_body(bound)).await;
+    }
+    let subscribe = async |client: &GrpcTestClient, name: &str| {
+        let request = SyncLiteSubscriptionRequest {
+            action: lite_action::PARTIAL_ADD,
+            topic: Some(Resource::named(TOPIC)),
+            group: Some(Resource::named("G")),
+            lite_topic_set: vec![name.to_owned()],
+            ..SyncLiteSubscriptionRequest::default()
+        };
+        let response: SyncLiteSubscriptionResponse =
+            client.call("SyncLiteSubscription", request).await;
+        response.status.unwrap().code
+    };
+    // Upstream puts order-0 into queue 0 of a, and order-3, order-4 and order-7 on b.
+    let [a, b, c] = ["a", "b", "c"].map(|name| &groups.brokers[name].1);
+    let heartbeat = HeartbeatRequest {
+        group: Some(Resource::named("G")),
+        client_type: client_type::LITE_SIMPLE_CONSUMER,
+    };
+    let _: HeartbeatResponse = a.call("Heartbeat", heartbeat).await;
+    for (through, name) in [(a, "order-0"), (a, "order-3"), (c, "order-4")] {
+        assert_eq!(subscribe(through, name).await, code::OK, "{name}");
+        for (through, body) in [(a, "1"), (b, "2")] {
+            let system = SystemProperties {
+                lite_topic: Some(name.to_owned()),
+                ..SystemProperties::default()
+            };
+            let sent = through.send(TOPIC, body, system).await;
+            assert_eq!(sent.status, Some(Status::ok()));
+        }
+    }
+    let mut lengths = groups.lengths();
+    lengths.retain(|_, length| *length > 0);
+    let expected = [(("a", 0), 2), (("b", 2), 2), (("b", 3), 2)];
+    assert_eq!(lengths, expected.into());
+
+    // The second message of each comes only after the acknowledgement of the first.
+    let mut got: BTreeMap<String, Vec<u8>> = BTreeMap::new();
+    let one = ReceiveMessageRequest {
+        batch_size: 1,
+        invisible_duration: seconds(3_600),
+        ..poll("G", TOPIC)
+    };
+    eventually("all messages", async || {
+        for message in a.receive(one.clone()).await.unwrap_or_default() {
+            assert_eq!(a.acknowledge("G", TOPIC, &message).await, code::OK);
+            let name = message.system_properties.unwrap().lite_topic.unwrap();
+            got.entry(name).or_default().extend(message.body);
+        }
+        got.values().flatten().count() == 6
+    })
+    .await;
+    assert_eq!(Vec::from_iter(got.into_values()), [b"12"; 3]);
+
+    groups.stop_broker("b").await;
+    let a = &groups.brokers["a"].1;
+    assert_eq!(subscribe(a, "order-7").await, code::HA_NOT_AVAILABLE);
+    assert_eq!(subscribe(a, "order-1").await, code::OK);
+    groups.stop().await;
+}

@@ -3,12 +3,15 @@ package rocketcluster.clients;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.Scanner;
+import java.util.concurrent.locks.LockSupport;
 import org.apache.rocketmq.client.apis.ClientConfiguration;
 import org.apache.rocketmq.client.apis.ClientException;
 import org.apache.rocketmq.client.apis.ClientServiceProvider;
 import org.apache.rocketmq.client.apis.consumer.ConsumeResult;
 import org.apache.rocketmq.client.apis.consumer.LitePushConsumer;
+import org.apache.rocketmq.client.apis.consumer.LiteSimpleConsumer;
 import org.apache.rocketmq.client.apis.message.MessageBuilder;
+import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.apis.producer.Producer;
 
 /** Does what grpc-order/main.py commands. It starts each client when it is first needed. */
@@ -20,6 +23,7 @@ public final class Agent {
     private final String group;
     private Producer producer;
     private LitePushConsumer consumer;
+    private LiteSimpleConsumer simple;
 
     private Agent(String endpoint, String topic, String group) {
         // The default of 3 s is too short for a busy machine.
@@ -46,14 +50,39 @@ public final class Agent {
         Runtime.getRuntime().halt(0);
     }
 
+    private static ConsumeResult consume(MessageView message) {
+        System.out.println("> got " + message.getLiteTopic().orElse("nothing") + " " + StandardCharsets.UTF_8.decode(message.getBody()));
+        return ConsumeResult.SUCCESS;
+    }
+
     private void subscribe(String name) throws ClientException {
+        if (group.endsWith("simple")) {
+            if (simple == null) {
+                simple = PROVIDER.newLiteSimpleConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(group).bindTopic(topic)
+                    .setAwaitDuration(Duration.ofSeconds(5)).build();
+                new Thread(this::receive).start();
+            }
+            simple.subscribeLite(name);
+            return;
+        }
         if (consumer == null) {
-            consumer = PROVIDER.newLitePushConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(group).bindTopic(topic).setMessageListener(message -> {
-                System.out.println("> got " + message.getLiteTopic().orElse("nothing") + " " + StandardCharsets.UTF_8.decode(message.getBody()));
-                return ConsumeResult.SUCCESS;
-            }).build();
+            consumer = PROVIDER.newLitePushConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(group).bindTopic(topic).setMessageListener(Agent::consume).build();
         }
         consumer.subscribeLite(name);
+    }
+
+    private void receive() {
+        while (true) {
+            try {
+                for (MessageView message : simple.receive(32, Duration.ofSeconds(30))) {
+                    consume(message);
+                    simple.ack(message);
+                }
+            } catch (ClientException | RuntimeException e) {
+                System.err.println(e);
+                LockSupport.parkNanos(100_000_000);
+            }
+        }
     }
 
     private void send(String kind, String name, String body) throws ClientException {

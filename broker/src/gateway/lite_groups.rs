@@ -1,0 +1,185 @@
+//! Consumers of lite topics that take one broker for the whole cluster, as they can with a proxy.
+//! Most clients send their subscriptions only to the endpoint that they were given, and simple
+//! consumers receive only from the first broker of the route.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use broker_core::pop::handle::ReceiptHandle;
+use futures::future::join_all;
+use grpc::message::{ReceiveMessageRequest, Status};
+use grpc::{GrpcCallContext, code};
+use protocol::constants::MASTER_ID;
+use protocol::lite::{
+    LiteSubscriptionAction, LiteSubscriptionChange, LiteSubscriptionCtlRequestBody,
+};
+use protocol::{RemotingCommand, request_code};
+use tokio::time::timeout;
+
+use super::consumer::{no_message, poll_time};
+use super::delivery::DeliveryStream;
+use super::session::GrpcSession;
+use super::{GrpcCaller, GrpcGateway, topic_not_found};
+use crate::messaging::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
+use crate::request_error::RequestError;
+
+/// How long a change of subscriptions waits for a group that need not confirm it. One that misses
+/// it gets the client's next complete set, within 30 s.
+const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
+/// Pause of a simple consumer's receive after no group had a message. It cannot wait at all groups
+/// at once, because each would lease messages to it.
+const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
+/// The first version of Java's client that is known to subscribe at every broker.
+const JAVA_SUBSCRIBES_EVERYWHERE: [u32; 3] = [5, 2, 2];
+
+fn subscribes_everywhere(call: &GrpcCallContext) -> bool {
+    let version = call
+        .version()
+        .split('.')
+        .map_while(|n| n.parse::<u32>().ok());
+    call.language() == "JAVA" && version.ge(JAVA_SUBSCRIBES_EVERYWHERE)
+}
+
+impl GrpcGateway {
+    /// The other broker groups that have this topic and a master.
+    async fn other_groups(&self, topic: &str) -> BTreeSet<String> {
+        let route = self.broker.routes.topic_route(topic).await;
+        let groups = route.iter().flat_map(|route| &route.broker_datas);
+        groups
+            .filter(|group| group.broker_addrs.contains_key(&MASTER_ID))
+            .map(|group| group.broker_name.clone())
+            .filter(|name| name != self.broker.node.name())
+            .collect()
+    }
+
+    /// Carries out an authorized change in all groups, because a lite topic can have unread
+    /// messages at a former owner. A new subscription fails unless its owner has it.
+    pub(super) async fn change_lite_subscriptions_everywhere(
+        &self,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        change: LiteSubscriptionChange,
+    ) -> Result<(), Status> {
+        let parent = self.broker.metadata.topics.get(&change.topic);
+        if parent.is_some() {
+            (self.change_lite_subscriptions(caller, session, change.clone())).await?;
+            if subscribes_everywhere(&caller.call) {
+                return Ok(());
+            }
+        }
+        let mut groups = self.other_groups(&change.topic).await;
+        let required: BTreeSet<String> = match parent {
+            // The client's endpoint can lead to any broker.
+            None if groups.is_empty() => return Err(topic_not_found(&change.topic)),
+            None => groups.clone(),
+            Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
+                let parent = self.after_first_round(parent).await?;
+                let queues = parent.placement.as_ref().and_then(|p| p.queues.as_ref());
+                let names = change.lite_topic_set.iter();
+                names
+                    .filter_map(|name| Some(queues?.owner(name)?.0.to_owned()))
+                    .filter(|owner| owner != self.broker.node.name())
+                    .collect()
+            }
+            Some(_) => BTreeSet::new(),
+        };
+        groups.extend(required.iter().cloned());
+        let (topic, principal) = (change.topic.clone(), self.signer(caller));
+        let body = LiteSubscriptionCtlRequestBody {
+            subscription_set: vec![change],
+        };
+        let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
+        let request = forwarded_request(&request.json_body(&body));
+        let mut calls = Vec::new();
+        for group in &groups {
+            let (topic, principal, request) = (&topic, &principal, request.clone());
+            let call = async move {
+                let link = self.links.get(&self.broker, topic, group).await?;
+                self.ask_master(&link, principal, request).await.map(drop)
+            };
+            let is_required = required.contains(group);
+            calls.push(async move {
+                if is_required {
+                    return call.await;
+                }
+                if let Ok(Err(RequestError { remark, .. })) = timeout(OPTIONAL_WAIT, call).await {
+                    tracing::debug!(group, remark, "a group has not changed subscriptions");
+                }
+                Ok(())
+            });
+        }
+        let outcomes = join_all(calls).await.into_iter();
+        Ok(outcomes.collect::<Result<(), RequestError>>()?)
+    }
+
+    /// Receives for any consumer. A simple one of lite topics asks all groups in turn.
+    pub(super) async fn receive(
+        &self,
+        caller: &GrpcCaller,
+        request: ReceiveMessageRequest,
+    ) -> Result<DeliveryStream, Status> {
+        let session = caller.session.as_ref().filter(|_| !request.auto_renew);
+        match session.filter(|s| s.is_lite_consumer() && s.is_simple_consumer()) {
+            Some(session) => Box::pin(self.receive_in_turn(caller, session, request)).await,
+            None => self.receive_at(caller, request, None).await,
+        }
+    }
+
+    async fn receive_in_turn(
+        &self,
+        caller: &GrpcCaller,
+        session: &GrpcSession,
+        mut request: ReceiveMessageRequest,
+    ) -> Result<DeliveryStream, Status> {
+        let asked = (request.long_polling_timeout.as_ref()).map(|time| time.millis());
+        let until = Instant::now() + poll_time(asked, caller.call.timeout());
+        let queue = request.message_queue.as_ref();
+        let topic = self.user_topic(queue.and_then(|queue| queue.topic.clone()))?;
+        let others = self.other_groups(&topic).await;
+        if others.is_empty() {
+            return self.receive_at(caller, request, None).await;
+        }
+        let mut groups: Vec<Option<&str>> = vec![None];
+        groups.extend(others.iter().map(|name| Some(name.as_str())));
+        let first = session.receives.fetch_add(1, Ordering::Relaxed) % groups.len();
+        groups.rotate_left(first);
+        request.long_polling_timeout = Some(Duration::ZERO.into());
+        loop {
+            for &group in &groups {
+                let receiving = self.receive_at(caller, request.clone(), group);
+                let received = match group {
+                    None => receiving.await,
+                    Some(_) => (timeout(FORWARD_TIMEOUT, receiving).await)
+                        .unwrap_or_else(|_| Err(no_message())),
+                };
+                // A group that is away does not hold up the others.
+                let goes_on = [code::MESSAGE_NOT_FOUND, code::HA_NOT_AVAILABLE];
+                if !received.as_ref().is_err_and(|e| goes_on.contains(&e.code)) {
+                    return received;
+                }
+            }
+            if Instant::now() + RECEIVE_PAUSE >= until || !session.is_open() {
+                return Err(no_message());
+            }
+            tokio::time::sleep(RECEIVE_PAUSE).await;
+        }
+    }
+
+    /// The link to the master that has leased this message, or `None` if this broker has.
+    pub(super) async fn lease_link(
+        &self,
+        session: &Arc<GrpcSession>,
+        topic: &str,
+        handle: &ReceiptHandle,
+    ) -> Result<Option<Arc<MasterLink>>, RequestError> {
+        let group = &*handle.broker_name;
+        if group == self.broker.node.name() {
+            (self.master_link(session, ForwardPolicy::AlsoWithFixedRoles)).await
+        } else {
+            let link = Box::pin(session.links.get(&self.broker, topic, group));
+            link.await.map(Some)
+        }
+    }
+}
