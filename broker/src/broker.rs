@@ -557,6 +557,13 @@ impl Broker {
         if let Some(group) = self.context.group.get() {
             group.stop();
         }
+        if self.state.node.config().export_light_queues {
+            metadata.offsets.export_light_offsets();
+            if let Err(error) = store.export_light_queues() {
+                let error = store::error_chain(&error);
+                tracing::error!(error, "the light queues could not be exported");
+            }
+        }
         metadata.offsets.persist(&metadata.saver);
         metadata.groups.persist();
         metadata.topics.persist();

@@ -1,5 +1,6 @@
 //! The thread of the state log: on a master it appends what has changed, on all others it applies
-//! what has arrived ([`broker_core::state_log`]). It also writes Apache's JSON files.
+//! what has arrived ([`broker_core::state_log`]). It also writes Apache's JSON files, and lets
+//! lite topics expire.
 
 use std::io;
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 
+use crate::messaging::lite_expiry::LiteTopicExpiry;
 use crate::messaging::worker::ServiceThread;
 
 /// Offsets that were committed within this time before a crash or an election may be lost.
@@ -43,8 +45,10 @@ impl StateLogService {
 
     fn run(&self) {
         let mut exported = Instant::now();
+        let mut expiry = LiteTopicExpiry::default();
         while !self.worker.is_stopped() {
             self.state.state_log.tick();
+            expiry.step(&self.state);
             if exported.elapsed() >= self.export_interval() {
                 exported = Instant::now();
                 self.export();

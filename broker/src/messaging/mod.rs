@@ -11,6 +11,7 @@ pub(crate) mod half_queue;
 pub(crate) mod inner;
 pub(crate) mod leases;
 pub(crate) mod lite;
+pub(crate) mod lite_expiry;
 pub(crate) mod pop;
 pub(crate) mod pop_request;
 pub(crate) mod properties;

@@ -99,7 +99,7 @@ pub struct StoreConfig {
     /// `enableLmq` and `enableMultiDispatch`: records are also in the light queues that they name.
     /// Default: false.
     pub light_queues: bool,
-    /// `maxLmqConsumeQueueNum`. Default: 20,000.
+    /// `maxLmqConsumeQueueNum` with `enableLmqQuota`. Default: no limit.
     pub max_light_queues: usize,
     /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times
     /// from it.
@@ -150,7 +150,7 @@ impl StoreConfig {
             read_ahead: true,
             correct_offsets: true,
             light_queues: false,
-            max_light_queues: 20_000,
+            max_light_queues: usize::MAX,
             delay_levels_ms: vec![
                 S,
                 5 * S,

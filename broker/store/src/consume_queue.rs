@@ -4,7 +4,10 @@
 //! records they point to are in the in-memory tail of the log ([`crate::commit_log::ring`]). Files
 //! are sparse, have a fixed length and are never mapped; the number of open files is limited. The
 //! directories are listed at start, but a queue's files are read only when the queue is first used.
+//!
+//! Light queues have no files of their own, but share an [index](light).
 
+pub(crate) mod light;
 pub(crate) mod lmq_dispatch;
 pub(crate) mod queue_table;
 
@@ -26,11 +29,13 @@ use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
 mod files;
+mod light_files;
 mod load;
 mod queue;
 mod unit;
 
 use files::{ConsumeQueueFlushState, OpenFileCache};
+use light::LightQueueIndex;
 pub use queue::ConsumeQueue;
 use queue::ConsumeQueueInner;
 pub(crate) use unit::CqUnit;
@@ -75,8 +80,9 @@ pub(crate) struct ConsumeQueueStore {
     disk: Arc<dyn Disk>,
     log: Arc<CommitLogSegments>,
     topics: RwLock<ConsumeQueueTable>,
-    /// Number of light queues ([`crate::commit_log::lmq`]).
-    light: AtomicUsize,
+    pub(crate) light: LightQueueIndex,
+    /// The part of `unwritten` that belongs to light queues.
+    light_unwritten: AtomicUsize,
     next_id: AtomicU64,
     descriptors: Mutex<OpenFileCache>,
     dirty: Mutex<Vec<Arc<ConsumeQueue>>>,
@@ -101,6 +107,7 @@ impl ConsumeQueueStore {
         log: Arc<CommitLogSegments>,
         descriptor_limit: usize,
         delay_levels_ms: Vec<i64>,
+        light: LightQueueIndex,
     ) -> Result<Self, StoreError> {
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
@@ -165,7 +172,8 @@ impl ConsumeQueueStore {
             file_size,
             disk,
             log,
-            light: AtomicUsize::new(topics.keys().filter(|topic| is_light_queue(topic)).count()),
+            light,
+            light_unwritten: AtomicUsize::new(0),
             topics: RwLock::new(topics),
             next_id: AtomicU64::new(0),
             descriptors: Mutex::new(OpenFileCache {
@@ -195,17 +203,19 @@ impl ConsumeQueueStore {
         self.topics.read().values().map(BTreeMap::len).sum()
     }
 
-    /// Number of queues that have files. The next start must find as many.
+    /// Number of queues that have files; all light queues count as one. The next start must find
+    /// as many.
     pub(crate) fn count_on_disk(&self) -> usize {
         let topics = self.topics.read();
-        topics
+        let with_files = topics
             .values()
             .flat_map(BTreeMap::values)
             .filter(|slot| match &*slot.read() {
                 LazyConsumeQueue::Listed { .. } => true,
                 LazyConsumeQueue::Loaded(queue) => queue.has_files(),
             })
-            .count()
+            .count();
+        with_files + usize::from(self.light.has_files())
     }
 
     pub(crate) fn names(&self) -> BTreeMap<String, Vec<i32>> {
@@ -238,6 +248,10 @@ impl ConsumeQueueStore {
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
     /// if that requires reading its files.
     pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
+        if self.light.owns(topic) {
+            let info = self.light.info(topic).filter(|_| queue_id == 0);
+            return Some(info.map_or(0, |info| info.end_offset));
+        }
         let slot = self.slot(topic, queue_id);
         match slot.as_ref().map(|slot| slot.read()).as_deref() {
             None => Some(0),
@@ -277,6 +291,17 @@ impl ConsumeQueueStore {
         topic: &str,
         queue_id: i32,
     ) -> Result<Option<Arc<ConsumeQueue>>, StoreError> {
+        if self.light.owns(topic) {
+            return Ok(self.light.find(topic).filter(|_| queue_id == 0));
+        }
+        self.find_in_files(topic, queue_id)
+    }
+
+    fn find_in_files(
+        &self,
+        topic: &str,
+        queue_id: i32,
+    ) -> Result<Option<Arc<ConsumeQueue>>, StoreError> {
         let slot = self
             .topics
             .read()
@@ -288,7 +313,13 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn get(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
-        if let Some(queue) = self.find(topic, queue_id)? {
+        if self.light.owns(topic) {
+            return match queue_id {
+                0 => Ok(self.light.get(topic)),
+                _ => Err(StoreError::Invalid(format!("{topic} has only queue 0"))),
+            };
+        }
+        if let Some(queue) = self.find_in_files(topic, queue_id)? {
             return Ok(queue);
         }
         if topic.is_empty()
@@ -309,12 +340,7 @@ impl ConsumeQueueStore {
             let mut topics = self.topics.write();
             let queues = match topics.get_mut(topic) {
                 Some(queues) => queues,
-                None => {
-                    if is_light_queue(topic) {
-                        self.light.fetch_add(1, Ordering::Relaxed);
-                    }
-                    topics.entry(topic.into()).or_default()
-                }
+                None => topics.entry(topic.into()).or_default(),
             };
             queues
                 .entry(queue_id)
@@ -328,25 +354,11 @@ impl ConsumeQueueStore {
         self.load(&slot, topic, queue_id)
     }
 
-    /// Number of light queues.
-    pub(crate) fn light_queues(&self) -> usize {
-        self.light.load(Ordering::Relaxed)
-    }
-
     fn new_queue(&self, topic: &str, queue_id: i32) -> ConsumeQueue {
         ConsumeQueue {
-            topic: topic.into(),
-            queue_id,
-            key_prefix: record::java_hash(record::java_hash(0, topic), "#"),
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             dir: self.root.join(topic).join(queue_id.to_string()),
-            next: AtomicI64::new(0),
-            min: AtomicI64::new(0),
-            max: AtomicI64::new(0),
-            dirty: AtomicBool::new(false),
-            deleted: AtomicBool::new(false),
-            marks: AtomicU8::new(0),
-            inner: Mutex::new(ConsumeQueueInner::default()),
+            ..ConsumeQueue::new(topic, queue_id, 0..0)
         }
     }
 
@@ -365,14 +377,23 @@ impl ConsumeQueueStore {
         let mut all = Vec::new();
         for (topic, ids) in self.names() {
             for queue_id in ids {
-                all.extend(self.find(&topic, queue_id)?);
+                all.extend(self.find_in_files(&topic, queue_id)?);
             }
         }
         Ok(all)
     }
 
-    /// Adds a record's unit. Normally its offset is the next one; other offsets occur in recovery
-    /// and replication.
+    /// [`LightQueueIndex::push`] for a handle.
+    pub(crate) fn push_light(&self, queue: &ConsumeQueue, offset: i64, unit: CqUnit, time: i64) {
+        if !queue.is_deleted() {
+            self.light.push(queue.topic(), offset, unit, time);
+            self.unwritten.fetch_add(1, Ordering::Relaxed);
+            self.light_unwritten.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Adds a record's unit to a queue with files. Normally its offset is the next one; other
+    /// offsets occur in recovery and replication.
     pub(crate) fn push(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -481,6 +502,9 @@ impl ConsumeQueueStore {
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
+        if queue.is_light {
+            return self.light.units(queue.topic(), offset, count, out);
+        }
         if offset < 0 || offset >= queue.max_offset() || queue.units_in_memory(offset, count, out) {
             return Ok(());
         }
@@ -541,6 +565,9 @@ impl ConsumeQueueStore {
         topic: &str,
         position: u64,
     ) -> Result<bool, StoreError> {
+        if self.light.owns(topic) {
+            return Ok(self.light.began_from(topic, position));
+        }
         let ids: Vec<i32> = match self.topics.read().get(topic) {
             Some(queues) => queues.keys().copied().collect(),
             None => return Ok(false),
@@ -614,9 +641,6 @@ impl ConsumeQueueStore {
         let Some(queues) = self.topics.write().remove(topic) else {
             return Ok(());
         };
-        if is_light_queue(topic) {
-            self.light.fetch_sub(1, Ordering::Relaxed);
-        }
         for slot in queues.values() {
             if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
                 let mut inner = queue.inner.lock();
@@ -632,7 +656,7 @@ impl ConsumeQueueStore {
         for topic in self.names().into_keys() {
             self.delete_topic(&topic)?;
         }
-        Ok(())
+        self.light.clear()
     }
 }
 

@@ -11,6 +11,7 @@ use crate::clock::SystemClock;
 use crate::commit_log::record;
 use crate::commit_log::record::{PeekedCommitLogRecord, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
+use crate::consume_queue::light::LightQueueIndex;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
 use crate::fs::disk::RealDisk;
 use crate::index::{IndexService, IndexShutdownKind, PendingIndexEntry};
@@ -127,7 +128,10 @@ pub fn queue(bytes: &[u8]) {
     made.unwrap_or_else(|e| panic!("{e}"));
     let root = dir.path().join("consumequeue");
     let disk = Arc::new(RealDisk);
-    let queues = ConsumeQueueStore::open(root, QUEUE_FILE, disk, log.clone(), 16, vec![1_000]);
+    let light = LightQueueIndex::open(dir.path().join("light"), SEGMENT, disk.clone(), false);
+    let queues = light.and_then(|light| {
+        ConsumeQueueStore::open(root, QUEUE_FILE, disk, log.clone(), 16, vec![1_000], light)
+    });
     let Ok(queues) = queues else { return };
     let log_end = 20 * units[0].size as u64;
     queues.set_log_end(log_end);

@@ -37,6 +37,7 @@ mod error;
 mod fs;
 mod index;
 mod java_dledger;
+mod light_queue_map;
 mod log_files;
 mod put;
 mod recovery;
@@ -50,8 +51,9 @@ pub mod fuzz;
 
 pub use clock::{Clock, SystemClock};
 pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrame, RaftFrameAppendHook};
-pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, is_light_queue};
+pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, split_lite_queue};
 pub use config::{FlushDiskType, RaftLogConfig, StoreConfig};
+pub use consume_queue::light::LightQueueInfo;
 pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
 pub use error::{NotWritableReason, PutError, StoreError};
 pub use fs::disk::{Disk, DiskUsage, RealDisk};
@@ -59,6 +61,7 @@ pub use fs::platform::memory_bytes;
 pub use fs::private_dir::ensure_private_dir;
 pub use fs::slot_file::{DoubleBufferedFile, replace_file};
 pub use java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
+pub use light_queue_map::LightQueueMap;
 pub use log_files::{
     CommitLogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, truncate_log,
 };
@@ -72,6 +75,7 @@ pub use store::get::{
     GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter,
     PropertyFilter,
 };
+pub use store::light_queues::LightQueueRemoval;
 pub use store::{
     BoundaryType, CommitLogDeletionPredicate, CommitLogWatermarks, ConfirmOffsetMode, LastShutdown,
     MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats, WatermarkListener,

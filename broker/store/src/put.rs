@@ -105,7 +105,7 @@ pub struct MessageArrival {
     /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,
     /// False for half messages and rollbacks of transactions. They are in the log but in no queue,
-    /// and listeners do not get them.
+    /// and listeners do not get them. The same for the removal of a light queue.
     pub(crate) in_queue: bool,
     pub(crate) key_hashes: SmallVec<[i32; 2]>,
 }

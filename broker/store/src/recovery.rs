@@ -12,6 +12,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod flush_mark;
 pub(crate) mod format_check;
 
+mod light_queues;
 mod start;
 
 use std::sync::Arc;
@@ -138,25 +139,22 @@ pub(crate) fn arrival(
     }))
 }
 
-/// The same for the light queues that contain the record.
+/// The same for the light queues that contain the record, or that it removes.
 pub(crate) fn light_arrivals(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
-    config: &StoreConfig,
     own: &MessageArrival,
-) -> Result<Vec<MessageArrival>, StoreError> {
-    let in_queue = |(name, queue_offset): (String, i64)| {
-        Ok(MessageArrival {
-            queue: queues.get(&name, 0)?,
+) -> Vec<MessageArrival> {
+    lmq::lmq_offsets(record)
+        .into_iter()
+        .filter(|(name, _)| queues.light.owns(name))
+        .map(|(name, queue_offset)| MessageArrival {
+            queue: queues.light.get(&name),
             queue_offset,
+            in_queue: queue_offset != lmq::REMOVED,
             key_hashes: smallvec::SmallVec::new(),
             ..own.clone()
         })
-    };
-    lmq::lmq_offsets(record)
-        .into_iter()
-        .filter(|(name, _)| config.light_queues || name.starts_with(lmq::LITE_QUEUE_PREFIX))
-        .map(in_queue)
         .collect()
 }
 
@@ -314,6 +312,8 @@ pub(crate) fn recover(
             .max(own.as_ref().map_or(0, |own| own.dispatched)),
         None => u64::MAX,
     };
+    let is_foreign = own.is_none() && known.lost_behind.is_none();
+    light_queues::catch_up(log, queues, config, queue_start.min(committed), is_foreign)?;
     let mut last = None;
     let mut newest = None;
     let mut records = 0u64;
@@ -329,6 +329,7 @@ pub(crate) fn recover(
         queues.set_log_end(position);
         if record::enters_queue(record.sys_flag) {
             dispatch_to_queues(queues, record, config)?;
+            light_queues::dispatch(queues, record, config)?;
         }
         if position >= index_start {
             index_record(position, record)
@@ -344,6 +345,11 @@ pub(crate) fn recover(
     queues.set_log_end(confirm);
     if config.frames.is_some() && own.is_none() {
         queues.truncate_to(confirm)?;
+    }
+    queues.light.truncate_to(confirm, min)?;
+    queues.light.cover(confirm);
+    if let Err(error) = queues.light.expire(min) {
+        tracing::error!(%error, "expired messages stay in their light queues");
     }
     log.truncate(end)?;
     if let Some(index) = index {
@@ -400,7 +406,11 @@ fn gather_inputs(
         min: log.min(),
         last_end: log.last_end(),
         clean,
-        queues: queues.count() as u64,
+        // The index of the light queues alone does not show that the other queues are there.
+        queues: match queues.count() {
+            0 => 0,
+            _ => queues.count_on_disk() as u64,
+        },
         ..StoreRecoveryInputs::default()
     };
     match own {
@@ -439,12 +449,9 @@ fn dispatch_to_queues(
     record: &StoredRecord<'_>,
     config: &StoreConfig,
 ) -> Result<(), StoreError> {
-    if let Some(own) = arrival(queues, record, config)? {
-        let light = light_arrivals(queues, record, config, &own)?;
-        for arrival in light.iter().chain([&own]) {
-            queues.push(&arrival.queue, arrival.queue_offset, unit(arrival))?;
-            queues.sync_next_offset(&arrival.queue);
-        }
+    if let Some(own) = arrival(queues, record, config)?.filter(|own| !own.queue.is_light) {
+        queues.push(&own.queue, own.queue_offset, unit(&own))?;
+        queues.sync_next_offset(&own.queue);
     }
     if queues.unwritten() >= REBUILD_BATCH {
         ignore_disk_full(queues.write_dirty(u64::MAX))?;

@@ -15,6 +15,7 @@ pub(crate) mod compaction;
 pub(crate) mod dynamic_config;
 pub(crate) mod encoder;
 pub(crate) mod get;
+pub(crate) mod light_queues;
 mod query;
 mod retention;
 
@@ -43,7 +44,6 @@ use crate::clock::{Clock, ClockStepDetector};
 use crate::commit_log::frame::{
     FRAME_HEADER, RaftEntryId, RaftFrame, RaftFrameAppendHook, RaftFrameIndex, begins_frame,
 };
-use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;
 use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
 use crate::commit_log::ring::{CHUNK, CommitLogRingWriter, CommitLogTailRing};
@@ -180,7 +180,7 @@ pub struct StoreStats {
     pub get_transferred_messages: u64,
     /// Written bytes that are not yet synced to disk.
     pub unflushed_bytes: u64,
-    /// Number of consume queues.
+    /// Number of consume queues, without light queues.
     pub queues: usize,
     /// Size of the memory buffer for the end of the log.
     pub ring_bytes: usize,
@@ -559,9 +559,9 @@ impl MessageStore {
     /// If the queue is invalid, cannot be loaded or exceeds the limit of light queues.
     pub fn queue(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
         let limit = self.config.max_light_queues;
-        if is_light_queue(topic)
-            && self.queues.light_queues() >= limit
-            && self.queues.find(topic, queue_id)?.is_none()
+        if self.is_light_queue(topic)
+            && self.light_queue_count() >= limit
+            && self.queues.light.info(topic).is_none()
         {
             return Err(StoreError::Invalid(format!(
                 "{topic} would be a new light queue, and there are {limit} already (maxLmqConsumeQueueNum)"
@@ -590,12 +590,12 @@ impl MessageStore {
         let _ = self.queues.on_load.set(listener);
     }
 
-    /// All topics with the ids of their queues.
+    /// All topics with the ids of their queues, without light queues.
     pub fn queues(&self) -> BTreeMap<String, Vec<i32>> {
         self.queues.names()
     }
 
-    /// Topics that have queues, without those that `leave_out` accepts.
+    /// Topics that have queues, without light queues and those that `leave_out` accepts.
     pub fn topics_except(&self, leave_out: impl Fn(&str) -> bool) -> Vec<String> {
         self.queues.topics_except(leave_out)
     }
@@ -793,12 +793,14 @@ impl MessageStore {
             && self.queues.topic_has_records_from(topic, position)?)
     }
 
-    /// Deletes the queues of a topic. Its records stay in the log until retention deletes them.
+    /// Deletes the queues of a topic, and those of its lite topics. Its records stay in the log
+    /// until retention deletes them.
     ///
     /// # Errors
     ///
     /// If the checkpoint cannot be saved or the files cannot be removed.
     pub fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
+        self.delete_light_queues(topic, u64::MAX)?;
         self.save_offsets(false)?;
         let mut checkpoint = self.checkpoint.lock();
         self.expect_no_queues(&mut checkpoint)?;
@@ -842,6 +844,9 @@ impl MessageStore {
         position: u64,
         end: i64,
     ) -> Result<(), StoreError> {
+        if self.is_light_queue(topic) {
+            return self.set_light_queue_end(topic, end);
+        }
         let queue = self.queue(topic, queue_id)?;
         let is_outdated = || -> Result<bool, StoreError> {
             let max = queue.max_offset();

@@ -103,7 +103,7 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
     assert_eq!(offset(&rig.admin, code::GET_MAX_OFFSET, ODD).await, "14");
 
     let directory = rig.stop().await;
-    std::fs::remove_dir_all(directory.path().join("store/consumequeue").join(ODD)).unwrap();
+    std::fs::remove_dir_all(directory.path().join("store/lightqueues")).unwrap();
     let rig = TestBroker::builder()
         .directory(directory)
         .config(light)
@@ -169,6 +169,7 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
 async fn a_message_that_names_too_many_new_queues_is_refused() {
     let rig = TestBroker::start_with(|config| {
         light(config);
+        config.enable_lmq_quota = true;
         config.max_lmq_consume_queue_num = 2;
     })
     .await;

@@ -75,7 +75,11 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
             base.access_message_in_memory_max_ratio,
         ),
         light_queues: raw.enable_lmq && raw.enable_multi_dispatch,
-        max_light_queues: size(raw.max_lmq_consume_queue_num, base.max_light_queues),
+        max_light_queues: if raw.enable_lmq_quota {
+            size(raw.max_lmq_consume_queue_num, base.max_light_queues)
+        } else {
+            base.max_light_queues
+        },
         read_ahead: raw.data_read_ahead_enable,
         delay_levels_ms: settings
             .delay_levels

@@ -13,6 +13,7 @@
 //! does not log it, and while a slave acts for its master. The next snapshot ends this.
 
 mod interrupted;
+mod light_queues;
 mod metadata;
 mod reader;
 mod record;

@@ -1,6 +1,5 @@
 //! Applies the records of the state log, on everybody but the writer.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
@@ -208,9 +207,11 @@ impl StateLog {
                 self.offsets.remove_topic(topic);
             }
         }
-        self.apply_queue_ends(&update.queue_ends, position);
+        self.apply_queue_ends(&update, position);
+        drop(update.light_queue_ends);
         inner.logged_users = update.users;
         if !is_newer {
+            self.offsets.restore_omitted(update.offsets);
             return Ok(false);
         }
 
@@ -226,7 +227,7 @@ impl StateLog {
         if let Some(metadata) = self.metadata.get() {
             metadata.replace(update.metadata);
         }
-        self.offsets.replace_from_log(&update.offsets);
+        self.offsets.replace_from_log(update.offsets);
         self.request_modes.replace(update.request_modes);
         self.lite.apply_logged(&update.lite, true);
         if let Some(locks) = self.locks.get() {
@@ -257,6 +258,9 @@ impl StateLog {
         for (group, offsets) in &update.deleted_groups {
             self.forget_group(group, *offsets);
         }
+        update.light_queue_ends.visit(|queue, end| {
+            report_queue_error(queue, 0, self.store.set_light_queue_end(queue, *end));
+        });
         inner.open_delivery = update.open_delivery;
         self.barrier
             .fetch_max(update.barrier.unwrap_or(0), Ordering::AcqRel);
@@ -305,6 +309,7 @@ impl StateLog {
     /// Empties the queues of a topic that was deleted at this position.
     fn clear_queues(&self, topic: &str, position: u64) {
         self.note_deleted_queues(position);
+        report_queue_error(topic, 0, self.store.delete_light_queues(topic, position));
         for queue_id in self.store.queues_of(topic) {
             let result = self.store.set_queue_end(topic, queue_id, position, 0);
             report_queue_error(topic, queue_id, result);
@@ -313,7 +318,8 @@ impl StateLog {
 
     /// Makes each queue end where it ended on the master. A store that began in the middle of the
     /// log cannot know this for queues whose messages have all expired.
-    fn apply_queue_ends(&self, ends: &BTreeMap<String, BTreeMap<i32, Option<i64>>>, position: u64) {
+    fn apply_queue_ends(&self, update: &StateUpdate, position: u64) {
+        let (ends, light_ends) = (&update.queue_ends, &update.light_queue_ends);
         let apply = |topic: &str, queue_id, end| {
             if topic != STATE_TOPIC {
                 let result = self
@@ -325,11 +331,13 @@ impl StateLog {
         for (topic, queue_ids) in self.store.queues() {
             let listed = ends.get(&topic);
             for queue_id in queue_ids {
-                if listed.is_none_or(|listed| !listed.contains_key(&queue_id)) {
+                let is_light = queue_id == 0 && light_ends.get(&topic).is_some();
+                if !is_light && listed.is_none_or(|listed| !listed.contains_key(&queue_id)) {
                     apply(&topic, queue_id, 0);
                 }
             }
         }
+        light_ends.visit(|queue, end| apply(queue, 0, *end));
         for (topic, queues) in ends {
             for (queue_id, end) in queues {
                 if let Some(end) = end {
@@ -342,6 +350,7 @@ impl StateLog {
     pub(super) fn set_snapshot(&self, inner: &mut StateLogInner, snapshot: Option<Range<u64>>) {
         self.is_attached
             .store(snapshot.is_some(), Ordering::Release);
+        self.offsets.set_logged(snapshot.is_some());
         inner.is_kept_detached &= snapshot.is_none();
         inner.snapshot = snapshot;
     }

@@ -6,15 +6,17 @@ use std::collections::BTreeMap;
 
 use protocol::body::SetMessageRequestModeRequestBody;
 use serde::{Deserialize, Serialize};
-use store::TimerProgress;
+use store::{LightQueueMap, TimerProgress};
 
 use super::interrupted::DeliveryIntent;
 use crate::client::rebalance_lock::QueueLockRow;
 use crate::lite::LiteSubscriptionRow;
 use crate::metadata::committer::MetadataChangeBatch;
-use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
+use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffsetTable};
 
 const VERSION: u8 = 1;
+/// The body of a record that says nothing to the state.
+pub(super) const NO_ROWS: &[u8] = &[VERSION];
 /// Most queues or positions in one row, so that a long list can be split between records.
 pub(super) const ITEMS_PER_ROW: usize = 32;
 
@@ -91,6 +93,9 @@ pub(super) enum StateRow {
         /// Subscriptions to lite topics, which are here for the same reason.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lite: Option<LiteSubscriptionRow>,
+        /// See [`StateRow::of_lite_queues`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lite_queues: Option<LiteQueueRow>,
     },
     /// The last row of a snapshot.
     SnapshotEnd {
@@ -101,7 +106,38 @@ pub(super) enum StateRow {
     },
 }
 
+/// The offsets of a group, or else the ends, of some lite topics of one parent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LiteQueueRow {
+    pub(super) parent: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) group: Option<String>,
+    /// By the name of the lite topic. The end of one that was removed is 0.
+    pub(super) queues: Vec<(String, i64)>,
+}
+
 impl StateRow {
+    pub(super) fn of_queue_ends(topic: String, ends: Vec<(i32, Option<i64>)>) -> Self {
+        Self::QueueEnds {
+            topic,
+            ends,
+            locks: Vec::new(),
+            lite: None,
+            lite_queues: None,
+        }
+    }
+
+    /// A row that older versions pass over, as [`Self::of_locks`].
+    pub(super) fn of_lite_queues(row: LiteQueueRow) -> Self {
+        Self::QueueEnds {
+            topic: String::new(),
+            ends: Vec::new(),
+            locks: Vec::new(),
+            lite: None,
+            lite_queues: Some(row),
+        }
+    }
+
     /// Rows with locks of ordered consumers. Older versions refuse an unknown row, but pass over an
     /// unknown field. So the locks are in a row that says nothing else.
     pub(super) fn of_locks(locks: &[QueueLockRow]) -> impl Iterator<Item = Self> {
@@ -110,6 +146,7 @@ impl StateRow {
             ends: Vec::new(),
             locks: vec![lock.clone()],
             lite: None,
+            lite_queues: None,
         })
     }
 
@@ -119,6 +156,7 @@ impl StateRow {
             ends: Vec::new(),
             locks: Vec::new(),
             lite: Some(row),
+            lite_queues: None,
         }
     }
 
@@ -139,7 +177,9 @@ impl StateRow {
             Self::Offsets(row) => {
                 row.group == of_group && row.topic == of_topic && row.resets.contains(&queue_id)
             }
-            Self::TopicDeleted { topic, .. } => topic == of_topic,
+            Self::TopicDeleted { topic, .. } => {
+                *topic == store::split_lite_queue(of_topic).map_or(of_topic, |(parent, _)| parent)
+            }
             Self::GroupDeleted { group, .. } => group == of_group,
             _ => false,
         }
@@ -159,19 +199,45 @@ pub enum StateRecordError {
     Damaged,
 }
 
-/// Encodes rows as bodies of about `limit` bytes, with at least one row each.
-pub(super) fn encode(rows: &[StateRow], limit: usize) -> Vec<Vec<u8>> {
-    let mut bodies: Vec<Vec<u8>> = Vec::new();
-    for row in rows {
+/// Encodes rows as they come, as bodies of about `limit` bytes with at least one row each.
+pub(super) struct StateRecordEncoder {
+    limit: usize,
+    pub(super) bodies: Vec<Vec<u8>>,
+}
+
+impl StateRecordEncoder {
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            bodies: Vec::new(),
+        }
+    }
+
+    pub(super) fn push(&mut self, row: &StateRow) {
         // Text and numbers can always be written as JSON.
         let mut line = serde_json::to_vec(row).unwrap_or_default();
         line.push(b'\n');
-        match bodies.last_mut() {
-            Some(body) if body.len() + line.len() <= limit => body.extend(line),
-            _ => bodies.push([&[VERSION][..], &line].concat()),
+        match self.bodies.last_mut() {
+            Some(body) if body.len() + line.len() <= self.limit => body.extend(line),
+            full => {
+                if let Some(full) = full {
+                    full.shrink_to_fit();
+                }
+                self.bodies.push([NO_ROWS, &line].concat());
+            }
         }
     }
-    bodies
+
+    pub(super) fn extend(&mut self, rows: impl IntoIterator<Item = StateRow>) {
+        rows.into_iter().for_each(|row| self.push(&row));
+    }
+}
+
+/// The same for rows that are all known.
+pub(super) fn encode(rows: &[StateRow], limit: usize) -> Vec<Vec<u8>> {
+    let mut encoder = StateRecordEncoder::new(limit);
+    rows.iter().for_each(|row| encoder.push(row));
+    encoder.bodies
 }
 
 pub(super) fn decode(body: &[u8]) -> Result<Vec<StateRow>, StateRecordError> {
@@ -260,6 +326,8 @@ pub(super) struct StateUpdate {
     /// Each with whether its offsets are deleted.
     pub(super) deleted_groups: Vec<(String, bool)>,
     pub(super) queue_ends: BTreeMap<String, BTreeMap<i32, Option<i64>>>,
+    /// The same for light queues.
+    pub(super) light_queue_ends: LightQueueMap<i64>,
 }
 
 impl StateUpdate {
@@ -277,17 +345,7 @@ impl StateUpdate {
             StateRow::Delivered(positions) => self.delivered.extend(positions),
             StateRow::Metadata(changes) => self.metadata.push(changes),
             StateRow::Users(sealed) => self.users.push(sealed),
-            StateRow::Offsets(row) => {
-                let topics = self.offsets.entry(row.group).or_default();
-                let queues = topics.entry(row.topic).or_default();
-                for (queue_id, offset) in row.queues {
-                    let logged = LoggedOffset {
-                        offset,
-                        is_reset_pending: row.resets.contains(&queue_id),
-                    };
-                    queues.insert(queue_id, logged);
-                }
-            }
+            StateRow::Offsets(row) => self.offsets.push(row),
             StateRow::RequestMode(mode) => self.request_modes.push(mode),
             StateRow::DelayLevel { level, offset } => {
                 self.progress.levels.insert(level, offset);
@@ -304,9 +362,8 @@ impl StateUpdate {
                 });
             }
             StateRow::TopicDeleted { topic, position } => {
-                for topics in self.offsets.values_mut() {
-                    topics.remove(&topic);
-                }
+                self.offsets.remove_topic(&topic);
+                self.light_queue_ends.remove_topic(&topic);
                 self.request_modes.retain(|mode| mode.topic != topic);
                 self.queue_ends.remove(&topic);
                 self.deleted_topics
@@ -314,7 +371,7 @@ impl StateUpdate {
             }
             StateRow::GroupDeleted { group, offsets } => {
                 if offsets {
-                    self.offsets.remove(&group);
+                    self.offsets.remove_group(&group);
                 }
                 self.request_modes
                     .retain(|mode| mode.consumer_group != group);
@@ -325,12 +382,32 @@ impl StateUpdate {
                 ends,
                 locks,
                 lite,
+                lite_queues,
             } => {
                 self.lite.extend(lite);
                 self.locks.extend(locks);
-                self.queue_ends.entry(topic).or_default().extend(ends);
+                if let Some(row) = lite_queues {
+                    self.push_lite_queues(&row);
+                }
+                match ends[..] {
+                    [(0, Some(end))] if store::is_light_queue(&topic) => {
+                        *self.light_queue_ends.get_or_default(&topic) = end;
+                    }
+                    _ => self.queue_ends.entry(topic).or_default().extend(ends),
+                }
             }
             StateRow::SnapshotEnd { .. } => {}
+        }
+    }
+
+    fn push_lite_queues(&mut self, row: &LiteQueueRow) {
+        for (name, offset) in &row.queues {
+            let queue = protocol::lite::queue_name(&row.parent, name);
+            match &row.group {
+                _ if !store::is_light_queue(&queue) => {}
+                Some(group) => self.offsets.push_light(group, &queue, *offset),
+                None => *self.light_queue_ends.get_or_default(&queue) = *offset,
+            }
         }
     }
 }

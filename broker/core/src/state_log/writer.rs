@@ -11,7 +11,7 @@ use store::{
     AppendResult, AppendedRecord, DiskReservePriority, PutError, PutMessage, StoreError, TagsCode,
 };
 
-use super::record::{self, ITEMS_PER_ROW, StateRecordKind, StateRow};
+use super::record::{self, ITEMS_PER_ROW, StateRecordEncoder, StateRecordKind, StateRow};
 use super::{DeliveryProgress, StateLog, StateLogInner};
 use crate::metadata::topic::STATE_TOPIC;
 
@@ -38,13 +38,15 @@ impl StateLog {
         if let Some(snapshot) = inner.snapshot.as_ref().filter(|s| s.end <= safe_until) {
             inner.releasable_until = snapshot.start;
         }
-        if !self.is_writer() {
-            return self.catch_up_or_detach(&mut inner);
+        if self.is_writer() {
+            inner.needs_snapshot |= self.is_snapshot_due(&inner);
+            if let Err(error) = self.write_changes(&mut inner) {
+                tracing::debug!(%error, "offsets and progress are appended later");
+            }
+        } else {
+            self.catch_up_or_detach(&mut inner);
         }
-        inner.needs_snapshot |= self.is_snapshot_due(&inner);
-        if let Err(error) = self.write_changes(&mut inner) {
-            tracing::debug!(%error, "offsets and progress are appended later");
-        }
+        self.offsets.release_light_cells();
     }
 
     /// Appends what has changed.
@@ -237,7 +239,7 @@ impl StateLog {
 
     /// Changes count only behind a snapshot. The first one is written when it is needed, so that an
     /// unused broker has an empty log.
-    fn prepare_append(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
+    pub(super) fn prepare_append(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         if !self.is_writer() {
             return Err(PutError::Busy("this broker is not the master of its group"));
         }
@@ -247,7 +249,7 @@ impl StateLog {
         Ok(())
     }
 
-    fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
+    pub(super) fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
             || self.locks.get().is_some_and(|locks| locks.has_unlogged())
@@ -281,7 +283,11 @@ impl StateLog {
 
     /// Appends the changes of topics, groups and users, and behind them these rows, which may
     /// depend on them. Returns the position of the last record.
-    fn write_rows(&self, inner: &mut StateLogInner, rows: Vec<StateRow>) -> Result<u64, PutError> {
+    pub(super) fn write_rows(
+        &self,
+        inner: &mut StateLogInner,
+        rows: Vec<StateRow>,
+    ) -> Result<u64, PutError> {
         self.prepare_append(inner)?;
         let (mut all, mut changes) = (Vec::new(), 0);
         if let Some(metadata) = self.metadata.get() {
@@ -308,7 +314,7 @@ impl StateLog {
         // It stays set if a part is refused, because the snapshot has taken the unlogged offsets.
         inner.needs_snapshot = true;
         let changes = self.unlogged_metadata_count();
-        let bodies = record::encode(&self.snapshot_rows(inner), self.record_limit());
+        let bodies = self.encode_snapshot(inner);
         // A part of it would be useless, and take the room that consumers need.
         let size = || bodies.iter().map(Vec::len).sum();
         self.store
@@ -338,7 +344,7 @@ impl StateLog {
         Ok(())
     }
 
-    fn snapshot_rows(&self, inner: &StateLogInner) -> Vec<StateRow> {
+    fn encode_snapshot(&self, inner: &StateLogInner) -> Vec<Vec<u8>> {
         // Read before the queue ends.
         let position = self.store.appended();
         let min = self.store.min_phy_offset();
@@ -346,13 +352,15 @@ impl StateLog {
         // Deletions come first, because they end the rows before them.
         let deleted: BTreeMap<String, u64> =
             self.deleted_topics.read().clone().into_iter().collect();
-        let mut rows: Vec<StateRow> = deleted
-            .into_iter()
-            .map(|(topic, at)| StateRow::TopicDeleted {
-                topic,
-                position: Some(at),
-            })
-            .collect();
+        let mut rows = StateRecordEncoder::new(self.record_limit());
+        rows.extend(
+            deleted
+                .into_iter()
+                .map(|(topic, at)| StateRow::TopicDeleted {
+                    topic,
+                    position: Some(at),
+                }),
+        );
         if let Some(metadata) = self.metadata.get() {
             rows.extend(metadata.snapshot_rows(self.row_limit()));
         }
@@ -364,6 +372,8 @@ impl StateLog {
         let delivered = delivered.chunks(ITEMS_PER_ROW).map(<[u64]>::to_vec);
         rows.extend(delivered.map(StateRow::Delivered));
         self.offsets.clear_unlogged();
+        // Before the other offsets, among which an idle one is as soon as it changes.
+        self.snapshot_light_queues(&mut rows);
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
         rows.extend(offsets.into_iter().map(StateRow::Offsets));
         if let Some(locks) = self.locks.get() {
@@ -378,20 +388,16 @@ impl StateLog {
                 .map(|id| (id, end(id)))
                 .filter(|(_, end)| *end != Some(0) && topic != STATE_TOPIC)
                 .collect();
-            rows.extend(ends.chunks(ITEMS_PER_ROW).map(|ends| StateRow::QueueEnds {
-                topic: topic.clone(),
-                ends: ends.to_vec(),
-                locks: Vec::new(),
-                lite: None,
-            }));
+            let row = |ends: &[_]| StateRow::of_queue_ends(topic.clone(), ends.to_vec());
+            rows.extend(ends.chunks(ITEMS_PER_ROW).map(row));
         }
         let queue = self.store.find_queue(STATE_TOPIC, 0);
         let first = queue.map_or(0, |queue| queue.end_offset());
-        rows.push(StateRow::SnapshotEnd { first, position });
-        rows
+        rows.push(&StateRow::SnapshotEnd { first, position });
+        rows.bodies
     }
 
-    fn record_limit(&self) -> usize {
+    pub(super) fn record_limit(&self) -> usize {
         MAX_RECORD_BYTES.min(self.store.segment_size() / MIN_RECORDS_PER_SEGMENT) as usize
     }
 
@@ -429,13 +435,27 @@ impl StateLog {
         kind: StateRecordKind,
         body: &[u8],
     ) -> Result<AppendResult, PutError> {
+        self.with_record(kind, body, |record| {
+            let intent = intent.map(|body| PutMessage { body, ..record });
+            self.store
+                .append_with_state(priority, intent, messages, record)
+        })
+    }
+
+    /// Calls `append` with a state record.
+    pub(super) fn with_record<T>(
+        &self,
+        kind: StateRecordKind,
+        body: &[u8],
+        append: impl FnOnce(PutMessage<'_>) -> Result<T, PutError>,
+    ) -> Result<T, PutError> {
         let queue = self.store.queue(STATE_TOPIC, 0).map_err(|error| {
             tracing::error!(%error, "cannot open the queue of the state log");
             PutError::Busy("the queue of the state log cannot be opened")
         })?;
         let mut properties = Vec::new();
         push_property(&mut properties, property::TAGS, kind.tag().as_bytes());
-        let record = PutMessage {
+        append(PutMessage {
             queue: &queue,
             flag: 0,
             sys_flag: 0,
@@ -449,9 +469,6 @@ impl StateLog {
             tags_code: TagsCode::Hash(kind.tags_code()),
             unique_key: "",
             keys: "",
-        };
-        let intent = intent.map(|body| PutMessage { body, ..record });
-        self.store
-            .append_with_state(priority, intent, messages, record)
+        })
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! A record names them in the property INNER_MULTI_DISPATCH. The store adds its offsets in them, in
 //! the same order, as INNER_MULTI_QUEUE_OFFSET. So they can be rebuilt from the log like all other
-//! queues.
+//! queues. A record of the broker's state can remove light queues in the same way.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;
@@ -21,6 +21,12 @@ pub(crate) const LITE_QUEUE_PREFIX: &str = "%LMQ%$";
 pub(crate) const LITE_PROPERTIES_PREFIX: &[u8] = b"INNER_MULTI_DISPATCH\x01%LMQ%$";
 pub(crate) const NAMES: &str = "INNER_MULTI_DISPATCH";
 pub(crate) const OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
+/// The topic of the records with the broker's state. No client can send to it.
+pub const STATE_TOPIC: &str = "rmq_sys_state";
+/// In a record of [`STATE_TOPIC`]: the light queues that it removes.
+pub(crate) const REMOVED_NAMES: &str = "REMOVED_LIGHT_QUEUES";
+/// Stands for the offset in a queue that the record removes.
+pub(crate) const REMOVED: i64 = -1;
 /// Between two names, and between two offsets.
 pub(crate) const SEPARATOR: char = ',';
 /// Begins of topics whose records are in no light queue, although they may name some: these records
@@ -45,13 +51,18 @@ pub fn is_light_queue(topic: &str) -> bool {
         && !topic.contains(['/', '\0'])
 }
 
+/// Parent topic and lite topic of a light queue named `%LMQ%$parent$name`.
+pub fn split_lite_queue(queue: &str) -> Option<(&str, &str)> {
+    let (parent, name) = queue.strip_prefix(LITE_QUEUE_PREFIX)?.split_once('$')?;
+    (!parent.is_empty() && !name.is_empty()).then_some((parent, name))
+}
+
 /// The light queues among these names, each once, with its place in the list.
 pub(crate) fn light_queues(names: &str) -> impl Iterator<Item = (usize, &str)> {
-    let mut seen = HashSet::new();
-    names
-        .split(SEPARATOR)
-        .enumerate()
-        .filter(move |(_, name)| is_light_queue(name) && seen.insert(*name))
+    let mut seen = names.contains(SEPARATOR).then(HashSet::new);
+    names.split(SEPARATOR).enumerate().filter(move |(_, name)| {
+        is_light_queue(name) && seen.as_mut().is_none_or(|seen| seen.insert(*name))
+    })
 }
 
 pub(crate) fn may_be_in_light_queues(topic: &str) -> bool {
@@ -60,8 +71,14 @@ pub(crate) fn may_be_in_light_queues(topic: &str) -> bool {
         .any(|begin| topic.starts_with(begin))
 }
 
-/// The light queues that contain this record, with its offsets in them.
+/// The light queues that contain this record, with its offsets in them, or those that it removes,
+/// with [`REMOVED`].
 pub(crate) fn lmq_offsets(record: &StoredRecord<'_>) -> Vec<(String, i64)> {
+    if record.topic == STATE_TOPIC {
+        let names = record.property(REMOVED_NAMES).unwrap_or_default();
+        let removed = light_queues(&names).map(|(_, name)| (name.to_owned(), REMOVED));
+        return removed.collect();
+    }
     if NAMED.find(record.properties).is_none()
         || !may_be_in_light_queues(record.topic)
         || !record::enters_queue(record.sys_flag)

@@ -232,7 +232,7 @@ impl<'a> StoredRecord<'a> {
         }
         lmq::lmq_offsets(self)
             .into_iter()
-            .filter(|(name, _)| name == topic)
+            .filter(|(name, offset)| name == topic && *offset != lmq::REMOVED)
             .map(|(_, offset)| offset)
             .next()
     }

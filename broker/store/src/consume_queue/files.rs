@@ -92,7 +92,10 @@ impl ConsumeQueueStore {
     }
 
     /// First offset of the file after the one that holds `offset` (upstream `rollNextFile`).
-    pub(crate) fn next_file_offset(&self, offset: i64) -> i64 {
+    pub(crate) fn next_file_offset(&self, queue: &ConsumeQueue, offset: i64) -> i64 {
+        if queue.is_light {
+            return offset.max(queue.min_offset());
+        }
         let per_file = (self.file_size / UNIT as u64) as i64;
         offset + per_file - offset % per_file
     }
@@ -136,7 +139,12 @@ impl ConsumeQueueStore {
             }
             !inner.tail.is_empty()
         });
-        failed.map_or(Ok(()), Err)
+        failed.map_or(Ok(()), Err)?;
+        let pushed = self.light_unwritten.load(Ordering::Acquire);
+        self.light.write()?;
+        self.light_unwritten.fetch_sub(pushed, Ordering::Relaxed);
+        self.unwritten.fetch_sub(pushed, Ordering::Relaxed);
+        Ok(())
     }
 
     pub(super) fn write_queue(
@@ -207,6 +215,7 @@ impl ConsumeQueueStore {
 
     /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
+        self.light.sync()?;
         let (mut unsynced, everything) = {
             let mut work = self.files.lock();
             let everything = std::mem::take(&mut work.everything_unsynced);
@@ -323,6 +332,7 @@ impl ConsumeQueueStore {
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
         let log_end = self.log_end.load(Ordering::Acquire).min(position);
         let mut last_phy = None;
+        self.light.truncate_to(position, self.log.min())?;
         for queue in self.load_all()? {
             let (first, max) = (queue.min_offset(), queue.max_offset());
             let end = partition(first, max, |i| {
@@ -362,6 +372,6 @@ impl ConsumeQueueStore {
                 fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
-        Ok(())
+        self.light.expire(log_min)
     }
 }

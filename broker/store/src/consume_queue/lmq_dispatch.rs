@@ -1,10 +1,13 @@
 //! Assigns a new record its offsets in light queues (upstream `LmqDispatch`).
 
 use std::collections::HashMap;
+use std::io::Write as _;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::commit_log::lmq::{
-    NAMED, NAMES, OFFSETS, SEPARATOR, light_queues, may_be_in_light_queues,
+    NAMED, NAMES, OFFSETS, REMOVED, SEPARATOR, light_queues, may_be_in_light_queues,
 };
 use crate::commit_log::record;
 use crate::commit_log::record::MAX_PROPERTIES;
@@ -22,7 +25,9 @@ pub(crate) struct LmqDispatch {
     base: usize,
     /// Number of names, including those that name no light queue.
     names: usize,
-    pub(crate) queues: Vec<LmqTarget>,
+    pub(crate) queues: SmallVec<[LmqTarget; 1]>,
+    /// The record removes the queues instead of entering them.
+    pub(crate) is_removal: bool,
 }
 
 pub(crate) struct LmqTarget {
@@ -34,13 +39,14 @@ pub(crate) struct LmqTarget {
 }
 
 impl LmqDispatch {
-    /// Finds the light queues that the properties name. Creates missing ones, up to `limit` in all.
+    /// Finds the light queues that the properties name. New ones may raise their number to `limit`.
+    /// `named` is `None` if the append has no other record.
     pub(crate) fn from_properties(
         queues: &ConsumeQueueStore,
         limit: usize,
         topic: &str,
         properties: &[u8],
-        named: &mut LmqRecordCounts,
+        mut named: Option<&mut LmqRecordCounts>,
     ) -> Result<Option<Box<Self>>, PutError> {
         if NAMED.find(properties).is_none() || !may_be_in_light_queues(topic) {
             return Ok(None);
@@ -57,25 +63,20 @@ impl LmqDispatch {
             own.extend_from_slice(entry);
             own.push(2);
         }
-        let mut found = Vec::new();
-        for (at, name) in light_queues(&names) {
-            let queue = match queues.find(name, 0) {
-                Ok(Some(queue)) => queue,
-                Ok(None) if queues.light_queues() >= limit => {
+        let (mut found, mut new) = (SmallVec::new(), 0);
+        for (at, name) in light_queues(&names).filter(|(_, name)| queues.light.owns(name)) {
+            let queue = queues.light.get(name);
+            if limit != usize::MAX && queue.end_offset() == 0 {
+                new += 1;
+                if queues.light.count() + new > limit {
                     return Err(PutError::TooManyLightQueues(limit));
                 }
-                _ => queues.get(name, 0).map_err(|error| {
-                    tracing::error!(name, %error, "cannot open a light queue");
-                    PutError::Busy("a light queue cannot be opened")
-                })?,
-            };
-            let count = named.entry(name.into()).or_default();
-            found.push(LmqTarget {
-                at,
-                queue,
-                before: *count,
+            }
+            let before = named.as_mut().map_or(0, |named| {
+                let count = named.entry(name.into()).or_default();
+                std::mem::replace(count, *count + 1)
             });
-            *count += 1;
+            found.push(LmqTarget { at, queue, before });
         }
         if found.is_empty() {
             return Ok(None);
@@ -85,11 +86,46 @@ impl LmqDispatch {
             properties: own,
             names: names.split(SEPARATOR).count(),
             queues: found,
+            is_removal: false,
         })))
+    }
+
+    /// For a record with these properties that removes these queues.
+    pub(crate) fn removal(
+        properties: &[u8],
+        queues: impl Iterator<Item = Arc<ConsumeQueue>>,
+    ) -> Box<Self> {
+        let target = |queue| LmqTarget {
+            at: 0,
+            queue,
+            before: 0,
+        };
+        Box::new(Self {
+            properties: properties.to_vec(),
+            base: properties.len(),
+            names: 0,
+            queues: queues.map(target).collect(),
+            is_removal: true,
+        })
+    }
+
+    /// Takes the record's offset in one of the queues. Call it under the append lock.
+    pub(crate) fn take_offset(&self, queue: &ConsumeQueue) -> i64 {
+        if self.is_removal {
+            REMOVED
+        } else {
+            queue.take_offset()
+        }
     }
 
     /// Adds the offsets that the record will get. Call it under the append lock.
     pub(crate) fn assign_offsets(&mut self) -> Result<(), PutError> {
+        if self.queues.iter().any(|light| light.queue.is_deleted()) {
+            return Err(PutError::Busy("a light queue is being deleted"));
+        }
+        if self.is_removal {
+            return Ok(());
+        }
         let out = &mut self.properties;
         out.truncate(self.base);
         out.extend_from_slice(OFFSETS.as_bytes());
@@ -102,7 +138,8 @@ impl LmqDispatch {
             // Upstream needs a number for each name.
             let offset = queues.next_if(|queue| queue.at == at);
             let offset = offset.map_or(0, |light| light.queue.end_offset() + light.before);
-            out.extend_from_slice(offset.to_string().as_bytes());
+            // Writing to a vector cannot fail.
+            let _ = write!(out, "{offset}");
         }
         out.push(2);
         if out.len() <= MAX_PROPERTIES {

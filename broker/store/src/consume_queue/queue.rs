@@ -9,6 +9,8 @@ pub struct ConsumeQueue {
     /// Java hash of `topic#`, the common prefix of the topic's index keys.
     pub(super) key_prefix: i32,
     pub(super) id: u64,
+    /// Only a handle: the units are in the [index of the light queues](super::light).
+    pub(crate) is_light: bool,
     pub(super) dir: PathBuf,
     /// Next offset to assign. Changed only under the append lock, or by recovery.
     pub(super) next: AtomicI64,
@@ -35,6 +37,24 @@ pub(super) struct ConsumeQueueInner {
 }
 
 impl ConsumeQueue {
+    pub(super) fn new(topic: &str, queue_id: i32, offsets: std::ops::Range<i64>) -> Self {
+        Self {
+            topic: topic.into(),
+            queue_id,
+            key_prefix: record::java_hash(record::java_hash(0, topic), "#"),
+            id: u64::MAX,
+            is_light: false,
+            dir: PathBuf::new(),
+            next: AtomicI64::new(offsets.end),
+            min: AtomicI64::new(offsets.start),
+            max: AtomicI64::new(offsets.end),
+            dirty: AtomicBool::new(false),
+            deleted: AtomicBool::new(false),
+            marks: AtomicU8::new(0),
+            inner: Mutex::new(ConsumeQueueInner::default()),
+        }
+    }
+
     /// Name of the topic or light queue that this queue belongs to.
     pub fn topic(&self) -> &str {
         &self.topic

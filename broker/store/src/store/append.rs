@@ -152,7 +152,7 @@ impl MessageStore {
                     self.config.max_light_queues,
                     topic,
                     message.properties,
-                    &mut named,
+                    (messages.len() > 1).then_some(&mut named),
                 )?;
             }
             encoded.push(record);
@@ -408,10 +408,11 @@ fn assign_lmq_offsets(state: &mut CommitLogAppendState, light: &LmqDispatch) {
     let Some(own) = state.pending.last().cloned() else {
         return;
     };
-    for light in &light.queues {
+    for target in &light.queues {
         state.pending.push(MessageArrival {
-            queue: Arc::clone(&light.queue),
-            queue_offset: light.queue.take_offset(),
+            queue: Arc::clone(&target.queue),
+            queue_offset: light.take_offset(&target.queue),
+            in_queue: !light.is_removal,
             key_hashes: SmallVec::new(),
             ..own.clone()
         });

@@ -116,7 +116,9 @@ impl MessageStore {
         {
             tracing::warn!(%error, "could not save the positions of the Raft entries");
         }
-        if let Err(error) = self.save_offsets(false) {
+        // Without a new table, the next start only reads more of the journal.
+        let save_table = || recovery::ignore_disk_full(self.queues.light.save_if_due());
+        if let Err(error) = self.save_offsets(false).and_then(|()| save_table()) {
             self.background_failed(error);
         }
     }
@@ -150,6 +152,7 @@ impl MessageStore {
         let ends = due.then(|| self.queues.ends());
         let (dispatched, last_phy, timestamp) = {
             let writer = self.writer.lock();
+            self.queues.light.cover(self.confirm_offset());
             (
                 self.confirm_offset(),
                 writer.last_phy,

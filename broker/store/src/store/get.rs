@@ -296,7 +296,10 @@ impl MessageStore {
         'scan: while scanned < max_units && next < max {
             units.clear();
             let want = step.min(max_units - scanned).min((max - next) as usize);
-            if !queue.units_in_memory(next, want, units) {
+            let light = &self.queues.light;
+            if !(queue.units_in_memory(next, want, units)
+                || queue.is_light && light.units_in_memory(request.topic, next, want, units))
+            {
                 if cold.is_none() {
                     if result.count == 0 {
                         return GetMessageOutcome::Cold;
@@ -311,7 +314,7 @@ impl MessageStore {
                 if units.is_empty() {
                     if result.count == 0 {
                         result.status = OffsetFoundNull;
-                        next = self.queues.next_file_offset(next).min(max);
+                        next = self.queues.next_file_offset(&queue, next).min(max);
                     }
                     break;
                 }

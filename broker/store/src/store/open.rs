@@ -14,6 +14,7 @@ use crate::commit_log::record::END_FILE_MIN_BLANK;
 use crate::commit_log::segment::CommitLogSegments;
 use crate::config::StoreConfig;
 use crate::consume_queue::ConsumeQueueStore;
+use crate::consume_queue::light::{self, LightQueueIndex};
 use crate::error::StoreError;
 use crate::fs::disk::Disk;
 use crate::index::{IndexService, IndexShutdownKind, index_dir};
@@ -22,6 +23,9 @@ use crate::recovery::checkpoint::{
 };
 use crate::recovery::flush_mark::{self, FlushMarkFile, FlushMarkState};
 use crate::recovery::{self, StoreRecoveryResult, format_check};
+
+/// A file of the light queues' journal is this many times smaller than one of the log.
+const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
 
 /// The files of a store after recovery, before any thread uses them.
 pub(super) struct RecoveredStore {
@@ -56,7 +60,8 @@ impl RecoveredStore {
         if failed {
             // Remove unsynced content from the page cache. Queues and index are then repaired from
             // what is on disk, as after a power cut.
-            for directory in [root.join("consumequeue"), index_dir(&root)] {
+            let queues = ["consumequeue", light::DIRECTORY].map(|name| root.join(name));
+            for directory in queues.into_iter().chain([index_dir(&root)]) {
                 flush_mark::drop_dir_page_cache(&directory, &**disk)
                     .map_err(|e| StoreError::io("read", directory, e))?;
             }
@@ -78,6 +83,12 @@ impl RecoveredStore {
                 log.size()
             )));
         }
+        let light = LightQueueIndex::open(
+            root.join(light::DIRECTORY),
+            log.size() / JOURNAL_FILES_PER_SEGMENT,
+            disk.clone(),
+            config.light_queues,
+        )?;
         let queues = ConsumeQueueStore::open(
             root.join("consumequeue"),
             config.consume_queue_file_size,
@@ -85,6 +96,7 @@ impl RecoveredStore {
             log.clone(),
             descriptor_limit(),
             config.delay_levels_ms.clone(),
+            light,
         )?;
         let (files, checkpoint, mut own) = StoreCheckpointFiles::open(&root)?;
         if let Some(own) = own.as_mut().filter(|_| failed) {
@@ -136,6 +148,8 @@ impl RecoveredStore {
             own,
         )?;
         let end = recovered.end;
+        // After a failure the files stay, and the next start tries again.
+        recovery::ignore_disk_full(queues.import_light_queues(clock.now_ms()))?;
         if !clean {
             queues.mark_all_unsynced();
         }

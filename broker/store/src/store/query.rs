@@ -326,12 +326,18 @@ impl MessageStore {
 
     /// The offset that the queue's next visible record will have; 0 if the queue is unknown.
     pub fn max_offset(&self, topic: &str, queue_id: i32) -> i64 {
+        if queue_id == 0 && self.is_light_queue(topic) {
+            return self.light_queue(topic).map_or(0, |info| info.max_offset);
+        }
         self.find_queue(topic, queue_id)
             .map_or(0, |queue| queue.max_offset())
     }
 
     /// Offset of the oldest message that a queue still has; 0 for an unknown queue.
     pub fn min_offset(&self, topic: &str, queue_id: i32) -> i64 {
+        if queue_id == 0 && self.is_light_queue(topic) {
+            return self.light_queue(topic).map_or(0, |info| info.min_offset);
+        }
         self.find_queue(topic, queue_id)
             .map_or(0, |queue| queue.min_offset())
     }

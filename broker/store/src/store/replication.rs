@@ -136,6 +136,7 @@ impl MessageStore {
         self.flush_mark.begin(position)?;
         self.inherited.store(0, Ordering::Release);
         self.log.clear(position)?;
+        self.queues.light.clear()?;
         for mark in [
             &self.confirm,
             &self.confirm_limit,

@@ -2,6 +2,7 @@
 //! queues and index, and calls the listeners.
 
 use super::*;
+use crate::commit_log::lmq::REMOVED;
 
 /// In a Raft log: about how many records are read back from the log in one round.
 const MAX_ARRIVALS_PER_ROUND: usize = 16 << 10;
@@ -172,15 +173,17 @@ impl MessageStore {
         let mut hidden = false;
         for arrival in &writer.batch {
             hidden |= !arrival.in_queue;
-            if arrival.in_queue {
-                self.queues.push(
-                    &arrival.queue,
-                    arrival.queue_offset,
-                    recovery::unit(arrival),
-                )?;
-                if from_log {
-                    self.queues.sync_next_offset(&arrival.queue);
-                }
+            let (queue, offset) = (&arrival.queue, arrival.queue_offset);
+            let unit = recovery::unit(arrival);
+            if queue.is_light && (arrival.in_queue || offset == REMOVED) {
+                (self.queues).push_light(queue, offset, unit, arrival.store_timestamp);
+            } else if arrival.in_queue {
+                self.queues.push(queue, offset, unit)?;
+            } else {
+                continue;
+            }
+            if from_log {
+                self.queues.sync_next_offset(queue);
             }
         }
         if let Some(last) = writer.batch.last().filter(|_| from_log) {
@@ -261,8 +264,7 @@ impl MessageStore {
                         )));
                     };
                     if let Some(own) = recovery::arrival(&self.queues, &record, &self.config)? {
-                        let light =
-                            recovery::light_arrivals(&self.queues, &record, &self.config, &own)?;
+                        let light = recovery::light_arrivals(&self.queues, &record, &own);
                         out.push(own);
                         out.extend(light);
                     }

@@ -10,6 +10,7 @@ mod fixtures;
 mod frames;
 mod group_model;
 mod java_dledger;
+mod light;
 mod logs;
 mod many;
 mod missing;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
+use super::light::{LightOffsetTable, remove_deleted, set_idle, take_idle};
 use super::{ConsumerOffsetManager, GroupTopicOffsets};
 use crate::metadata::merge::{self, NO_OFFSET};
 
@@ -27,8 +28,76 @@ pub(crate) struct LoggedOffset {
     pub(crate) is_reset_pending: bool,
 }
 
-/// By group, topic and queue id.
-pub(crate) type LoggedOffsetTable = HashMap<String, HashMap<String, BTreeMap<i32, LoggedOffset>>>;
+impl LoggedOffset {
+    /// From a value of [`LoggedOffsetTable::light`].
+    fn of_light(offset: i64) -> Self {
+        Self {
+            offset: (offset >= 0).then_some(offset),
+            is_reset_pending: false,
+        }
+    }
+}
+
+/// What some records of the log say about offsets.
+#[derive(Debug, Default)]
+pub(crate) struct LoggedOffsetTable {
+    /// By group, topic and queue id.
+    queues: HashMap<String, HashMap<String, BTreeMap<i32, LoggedOffset>>>,
+    /// Those of light queues that can be idle; [`NO_OFFSET`] if they are removed.
+    pub(super) light: LightOffsetTable,
+}
+
+impl LoggedOffsetTable {
+    pub(crate) fn push(&mut self, row: ConsumerOffsetRow) {
+        let mut others = Vec::new();
+        for (queue_id, offset) in row.queues {
+            let is_reset_pending = row.resets.contains(&queue_id);
+            if queue_id == 0 && store::is_light_queue(&row.topic) {
+                if !is_reset_pending {
+                    self.push_light(&row.group, &row.topic, offset.unwrap_or(NO_OFFSET));
+                    continue;
+                }
+                take_idle(&mut self.light, &row.group, &row.topic);
+            }
+            let logged = LoggedOffset {
+                offset,
+                is_reset_pending,
+            };
+            others.push((queue_id, logged));
+        }
+        if !others.is_empty() {
+            let topics = self.queues.entry(row.group).or_default();
+            topics.entry(row.topic).or_default().extend(others);
+        }
+    }
+
+    /// Sets an offset on a light queue for which no reset waits.
+    pub(crate) fn push_light(&mut self, group: &str, queue: &str, offset: i64) {
+        if let Some(queues) = self.queues.get_mut(group).and_then(|of| of.get_mut(queue)) {
+            queues.remove(&0);
+        }
+        let queues = match self.light.get_mut(group) {
+            Some(queues) => queues,
+            None => self.light.entry(group.into()).or_default(),
+        };
+        *queues.get_or_default(queue) = offset;
+    }
+
+    /// Also removes the offsets on its lite topics.
+    pub(crate) fn remove_topic(&mut self, topic: &str) {
+        for topics in self.queues.values_mut() {
+            topics.retain(|name, _| name != topic && !super::is_lite_queue_of(name, topic));
+        }
+        for queues in self.light.values_mut() {
+            queues.remove_topic(topic);
+        }
+    }
+
+    pub(crate) fn remove_group(&mut self, group: &str) {
+        self.queues.remove(group);
+        self.light.remove(group);
+    }
+}
 
 impl GroupTopicOffsets {
     /// Takes the master's offset, unless one that was committed to this slave is newer.
@@ -176,7 +245,7 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// All offsets, sorted by group and topic.
+    /// All offsets but the [idle](Self::visit_idle) ones, sorted by group and topic.
     pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetRow> {
         let mut rows = Vec::new();
         for (group, topics) in self.groups.read().iter() {
@@ -192,14 +261,24 @@ impl ConsumerOffsetManager {
 
     /// Replaces the table by that of the log. Offsets that were committed here and that the master
     /// does not have yet are kept.
-    pub(crate) fn replace_from_log(&self, table: &LoggedOffsetTable) {
+    pub(crate) fn replace_from_log(&self, mut table: LoggedOffsetTable) {
         self.clear_unlogged();
         let mut emptied = Vec::new();
-        for (group, topics) in self.groups.read().iter() {
+        let mut light = std::mem::take(&mut table.light);
+        remove_deleted(&mut light);
+        let groups = self.groups.read();
+        for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
-                let logged = table.get(&**group).and_then(|topics| topics.get(&**topic));
+                let logged = table.queues.get(&**group).and_then(|of| of.get(&**topic));
                 let mut offsets = cell.offsets.lock();
-                let is_missing = |id: &i32| logged.is_none_or(|queues| !queues.contains_key(id));
+                let first = take_idle(&mut light, group, topic);
+                if let Some(offset) = first {
+                    offsets.apply(0, LoggedOffset::of_light(offset));
+                }
+                let is_missing = |id: &i32| {
+                    logged.is_none_or(|queues| !queues.contains_key(id))
+                        && (*id != 0 || first.is_none())
+                };
                 let missing = Vec::from_iter(offsets.committed.keys().copied().filter(is_missing));
                 for queue_id in &missing {
                     offsets.apply(*queue_id, LoggedOffset::default());
@@ -209,14 +288,26 @@ impl ConsumerOffsetManager {
                 }
             }
         }
+        let former = std::mem::replace(&mut *self.idle.write(), light);
+        drop((groups, former));
         self.remove_if_empty(emptied);
-        self.update_from_log(table);
+        self.update_from_log(&table);
         self.dirty.store(true, Ordering::Relaxed);
     }
 
     /// Applies changes that the master has logged.
     pub(crate) fn update_from_log(&self, changes: &LoggedOffsetTable) {
-        for (group, topics) in changes {
+        for (group, queues) in &changes.light {
+            queues.visit(|queue, offset| {
+                let groups = self.groups.read();
+                match groups.get(group).and_then(|topics| topics.get(queue)) {
+                    Some(cell) => (cell.offsets.lock()).apply(0, LoggedOffset::of_light(*offset)),
+                    None => set_idle(&mut self.idle.write(), group, queue, *offset),
+                }
+            });
+            self.dirty.store(true, Ordering::Relaxed);
+        }
+        for (group, topics) in &changes.queues {
             for (topic, queues) in topics {
                 let cell = self.cell_or_insert(group, topic);
                 let mut offsets = cell.offsets.lock();

@@ -6,6 +6,7 @@
 //! exactly once. Until then, commits for this queue are ignored. Up to which offset each group has
 //! *pulled* is known only in memory.
 
+mod light;
 mod logged;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,7 +18,10 @@ use parking_lot::{Mutex, RwLock};
 use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
-pub(crate) use self::logged::{ConsumerOffsetRow, LoggedOffset, LoggedOffsetTable};
+use self::light::{
+    ConsumerOffsetPlace, LightCellKeys, LightOffsetTable, is_lite_queue_of, set_idle,
+};
+pub(crate) use self::logged::{ConsumerOffsetRow, LoggedOffsetTable};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
@@ -72,6 +76,12 @@ pub struct ConsumerOffsetManager {
     is_split: bool,
     clock: Arc<dyn Clock>,
     groups: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
+    /// The offsets of light queues that have no cell ([`light`]). Locked after `groups`.
+    idle: RwLock<LightOffsetTable>,
+    light_cells: Mutex<LightCellKeys>,
+    /// See [`Self::set_logged`] and [`Self::export_light_offsets`].
+    is_logged: AtomicBool,
+    exports_all: AtomicBool,
     data_version: Mutex<DataVersion>,
     commits: AtomicU64,
     dirty: AtomicBool,
@@ -168,6 +178,10 @@ impl ConsumerOffsetManager {
             is_split: false,
             clock,
             groups: RwLock::default(),
+            idle: RwLock::default(),
+            light_cells: Mutex::default(),
+            is_logged: AtomicBool::new(false),
+            exports_all: AtomicBool::new(false),
             data_version: Mutex::new(DataVersion::default()),
             commits: AtomicU64::new(0),
             dirty: AtomicBool::new(false),
@@ -184,9 +198,8 @@ impl ConsumerOffsetManager {
         Ok(manager)
     }
 
-    /// Replaces the table by that of a file.
+    /// Fills the empty table from that of a file.
     fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
-        let mut table: HashMap<Box<str>, ConsumerOffsetsByTopic> = HashMap::new();
         let mut own = wrapper.slave_commit_table.unwrap_or_default();
         self.may_have_own.store(!own.is_empty(), Ordering::Release);
         let checked = wrapper.slave_commits_checked.unwrap_or(0);
@@ -204,19 +217,18 @@ impl ConsumerOffsetManager {
                 );
                 continue;
             };
-            let cell = ConsumerOffsetCell {
-                offsets: Mutex::new(GroupTopicOffsets {
-                    committed: offsets,
-                    own: own.remove(&key).unwrap_or_default(),
-                    ..GroupTopicOffsets::default()
-                }),
+            let offsets = GroupTopicOffsets {
+                committed: offsets,
+                own: own.remove(&key).unwrap_or_default(),
+                ..GroupTopicOffsets::default()
             };
-            table
-                .entry(group.into())
-                .or_default()
-                .insert(topic.into(), Arc::new(cell));
+            match offsets.as_idle().filter(|_| store::is_light_queue(topic)) {
+                Some(offset) if self.cell(group, topic).is_none() => {
+                    set_idle(&mut self.idle.write(), group, topic, offset);
+                }
+                _ => *self.cell_or_insert(group, topic).offsets.lock() = offsets,
+            }
         }
-        *self.groups.write() = table;
         if let Some(version) = wrapper.data_version {
             *self.data_version.lock() = version;
         }
@@ -283,6 +295,7 @@ impl ConsumerOffsetManager {
         seen: Option<&OffsetTable>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
+        let _cells = self.activate(|_, _| true);
         for key in master.offset_table.keys() {
             if let Some((topic, group)) = split_key(key) {
                 self.cell_or_insert(group, topic);
@@ -364,6 +377,11 @@ impl ConsumerOffsetManager {
     /// Updates the table of a returning master from the tables of its slaves (43), see
     /// [`merge::returning_master_offsets`]. `is_logged`: this table follows from the log.
     pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper], is_logged: bool) {
+        let keys = slaves.iter().flat_map(|slave| slave.offset_table.keys());
+        let _cells: Vec<_> = keys
+            .filter_map(|key| split_key(key).filter(|(topic, _)| store::is_light_queue(topic)))
+            .map(|(topic, group)| self.cell_or_insert(group, topic))
+            .collect();
         let mut version = self.data_version.lock();
         let mut table = OffsetTable::new();
         for (group, topics) in self.groups.read().iter() {
@@ -401,6 +419,7 @@ impl ConsumerOffsetManager {
     /// `cached_end_offset` returns `None` for a queue whose files were not read yet; then
     /// [`Self::report_queue_end`] must be called when they are.
     pub fn correct(&self, known_end: impl Fn(&str, i32) -> Option<i64>) {
+        let _cells = self.activate(|queue, at| known_end(queue, 0).is_none_or(|end| at > end));
         let mut unchecked: HashMap<Box<str>, UncheckedConsumerOffsets> = HashMap::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
@@ -528,21 +547,19 @@ impl ConsumerOffsetManager {
 
     /// The committed offset; `None` if the group has never committed one for this queue.
     pub fn query(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
-        let offset = self
-            .cell(group, topic)?
-            .offsets
-            .lock()
-            .committed
-            .get(&queue_id)
-            .copied()?;
+        let offset = match self.place(group, topic) {
+            ConsumerOffsetPlace::Cell(cell) => *cell.offsets.lock().committed.get(&queue_id)?,
+            ConsumerOffsetPlace::Idle(offset) => offset.filter(|_| queue_id == 0)?,
+        };
         (offset >= 0).then_some(offset)
     }
 
     /// Where a group that pops is in a queue: the waiting target of a reset, which is taken, and
     /// the committed offset.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
-        let Some(cell) = self.cell(group, topic) else {
-            return (None, None);
+        let cell = match self.place(group, topic) {
+            ConsumerOffsetPlace::Cell(cell) => cell,
+            ConsumerOffsetPlace::Idle(offset) => return (None, offset.filter(|_| queue_id == 0)),
         };
         let mut offsets = cell.offsets.lock();
         let reset = self.end_reset((group, topic), &mut offsets, queue_id);
@@ -586,20 +603,39 @@ impl ConsumerOffsetManager {
 
     /// All committed offsets of a group on a topic.
     pub fn offsets(&self, group: &str, topic: &str) -> Option<ConsumerOffsetsByQueue> {
-        let offsets = self.cell(group, topic)?.offsets.lock().committed.clone();
+        let offsets = match self.place(group, topic) {
+            ConsumerOffsetPlace::Cell(cell) => cell.offsets.lock().committed.clone(),
+            ConsumerOffsetPlace::Idle(offset) => [(0, offset?)].into(),
+        };
         (!offsets.is_empty()).then_some(offsets)
     }
 
-    /// Topics for which the group has committed offsets.
+    /// Topics for which the group has committed offsets, without lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
+        self.topics_of(group, false).into_iter().collect()
+    }
+
+    /// The lite queues on which the group has an offset. There may be millions.
+    pub fn lite_queues_of_group(&self, group: &str) -> Vec<String> {
+        self.topics_of(group, true)
+    }
+
+    fn topics_of(&self, group: &str, lite: bool) -> Vec<String> {
         let groups = self.groups.read();
-        groups
+        let mut topics: Vec<String> = groups
             .get(group)
             .into_iter()
             .flatten()
+            .filter(|(topic, _)| store::split_lite_queue(topic).is_some() == lite)
             .filter(|(_, cell)| !cell.offsets.lock().committed.is_empty())
             .map(|(topic, _)| topic.to_string())
-            .collect()
+            .collect();
+        if let Some(idle) = self.idle.read().get(group) {
+            for parent in idle.parents().filter(|parent| parent.is_empty() != lite) {
+                idle.visit_page(parent, 0, usize::MAX, |queue, _| topics.push(queue.into()));
+            }
+        }
+        topics
     }
 
     /// Groups that have committed offsets for the topic.
@@ -610,7 +646,13 @@ impl ConsumerOffsetManager {
                 .get(topic)
                 .is_some_and(|cell| !cell.offsets.lock().committed.is_empty())
         });
-        hit.map(|(group, _)| group.to_string()).collect()
+        let idle = self.idle.read();
+        let is_light = store::is_light_queue(topic);
+        let idle = (idle.iter()).filter(|(_, queues)| is_light && queues.get(topic).is_some());
+        hit.map(|(group, _)| group)
+            .chain(idle.map(|(group, _)| group))
+            .map(|group| group.to_string())
+            .collect()
     }
 
     /// For each queue of the topic, the smallest offset that any group but these has committed.
@@ -649,17 +691,33 @@ impl ConsumerOffsetManager {
     }
 
     pub(crate) fn remove_group(&self, group: &str) {
-        if self.groups.write().remove(group).is_some() {
+        let mut groups = self.groups.write();
+        let removed = groups.remove(group).is_some() | self.idle.write().remove(group).is_some();
+        drop(groups);
+        if removed {
             self.changed_backwards();
         }
     }
 
+    /// Removes the offsets on a topic and on its lite topics.
     pub(crate) fn remove_topic(&self, topic: &str) {
         let mut removed = false;
-        self.groups.write().retain(|_, topics| {
-            removed |= topics.remove(topic).is_some();
+        let mut groups = self.groups.write();
+        let has_light_queues = self.light_offset_count() > 0;
+        groups.retain(|_, topics| {
+            let before = topics.len();
+            topics.remove(topic);
+            if has_light_queues {
+                topics.retain(|queue, _| !is_lite_queue_of(queue, topic));
+            }
+            removed |= topics.len() < before;
             !topics.is_empty()
         });
+        self.idle.write().retain(|_, queues| {
+            removed |= queues.remove_topic(topic);
+            !queues.is_empty()
+        });
+        drop(groups);
         if removed {
             self.changed_backwards();
         }
@@ -688,30 +746,42 @@ impl ConsumerOffsetManager {
         let mut own: OffsetTable = BTreeMap::new();
         let mut light: BTreeMap<String, i64> = BTreeMap::new();
         let mut topics_of_group: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (group, topics) in self.groups.read().iter() {
+        let omits_light = self.omits_light_offsets();
+        let mut add = |group: &str, topic: &str, cell: &GroupTopicOffsets| {
+            let key = key_of(topic, group);
+            if *key <= *after || omits_light && cell.own.is_empty() && store::is_light_queue(topic)
+            {
+                return;
+            }
+            if is_split && store::is_light_queue(group) {
+                light.extend(cell.committed.get(&0).map(|offset| (key, *offset)));
+            } else if !cell.committed.is_empty() {
+                if !cell.own.is_empty() {
+                    own.insert(key.clone(), cell.own.clone());
+                }
+                table.insert(key, cell.committed.clone());
+                topics_of_group
+                    .entry(group.to_string())
+                    .or_default()
+                    .insert(topic.to_string());
+            }
+        };
+        let groups = self.groups.read();
+        for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
-                let key = key_of(topic, group);
-                if *key <= *after {
-                    continue;
-                }
-                let cell = cell.offsets.lock();
-                if is_split && store::is_light_queue(group) {
-                    light.extend(cell.committed.get(&0).map(|offset| (key, *offset)));
-                    continue;
-                }
-                let offsets = cell.committed.clone();
-                if !offsets.is_empty() {
-                    if !cell.own.is_empty() {
-                        own.insert(key.clone(), cell.own.clone());
-                    }
-                    table.insert(key, offsets);
-                    topics_of_group
-                        .entry(group.to_string())
-                        .or_default()
-                        .insert(topic.to_string());
-                }
+                add(group, topic, &cell.offsets.lock());
             }
         }
+        for (group, queues) in self.idle.read().iter().filter(|_| !omits_light) {
+            queues.visit(|queue, offset| {
+                let cell = GroupTopicOffsets {
+                    committed: [(0, *offset)].into(),
+                    ..GroupTopicOffsets::default()
+                };
+                add(group, queue, &cell);
+            });
+        }
+        drop(groups);
         let mut last = None;
         let mut out = String::with_capacity(64 + table.len() * 64);
         out.push_str("{\"dataVersion\":");
@@ -786,7 +856,7 @@ impl ConsumerOffsetManager {
                 .entry(group.into())
                 .or_default()
                 .entry(topic.into())
-                .or_default(),
+                .or_insert_with(|| self.new_cell(group, topic)),
         )
     }
 

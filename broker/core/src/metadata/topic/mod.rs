@@ -61,7 +61,7 @@ pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 pub const LEASE_TOPIC: &str = "rmq_sys_pop_leases";
 /// The records of [`crate::state_log`]. It is not in the table of topics, so clients cannot read
 /// it.
-pub const STATE_TOPIC: &str = "rmq_sys_state";
+pub const STATE_TOPIC: &str = store::STATE_TOPIC;
 /// Upstream's topic for POP checkpoints is this prefix and the name of the cluster.
 pub const REVIVE_TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";

@@ -1,0 +1,122 @@
+//! Light queues in the state log: their ends and offsets in snapshots, and their removal.
+
+use store::{LightQueueRemoval, PutError, split_lite_queue};
+
+use super::StateLog;
+use super::record::{
+    self, ITEMS_PER_ROW, LiteQueueRow, StateRecordEncoder, StateRecordKind, StateRow,
+};
+use crate::metadata::offset::ConsumerOffsetRow;
+
+/// Queues that are copied from the store at once.
+const PAGE_QUEUES: usize = 1024;
+/// Limit of the names in one record of a removal. They are a property, which has 32 KiB at most.
+const MAX_REMOVED_BYTES: usize = 16 * 1024;
+
+/// Rows with the offsets of a group, or else with the ends, of some light queues of one parent.
+fn rows(group: Option<&str>, parent: &str, queues: Vec<(String, i64)>) -> Vec<StateRow> {
+    if parent.is_empty() {
+        // Earlier versions have these queues, too. They would empty one whose end they do not find.
+        let row = |(topic, offset)| match group {
+            Some(group) => StateRow::Offsets(ConsumerOffsetRow {
+                group: group.to_owned(),
+                topic,
+                queues: vec![(0, Some(offset))],
+                resets: Vec::new(),
+            }),
+            None => StateRow::of_queue_ends(topic, vec![(0, Some(offset))]),
+        };
+        return queues.into_iter().map(row).collect();
+    }
+    let row = |queues: &[(String, i64)]| {
+        StateRow::of_lite_queues(LiteQueueRow {
+            parent: parent.to_owned(),
+            group: group.map(str::to_owned),
+            queues: queues
+                .iter()
+                .filter_map(|(queue, offset)| Some((split_lite_queue(queue)?.1.into(), *offset)))
+                .collect(),
+        })
+    };
+    queues.chunks(ITEMS_PER_ROW).map(row).collect()
+}
+
+fn parent_of(queue: &str) -> &str {
+    split_lite_queue(queue).map_or("", |(parent, _)| parent)
+}
+
+impl StateLog {
+    /// Adds the idle offsets and the ends of all light queues to a snapshot.
+    pub(super) fn snapshot_light_queues(&self, out: &mut StateRecordEncoder) {
+        self.offsets
+            .visit_idle(|group, parent, page| out.extend(rows(Some(group), parent, page)));
+        for parent in self.store.light_queue_parents() {
+            let mut cursor = Some(0);
+            while let Some(at) = cursor {
+                let (page, next) = self.store.light_queue_page(&parent, at, PAGE_QUEUES);
+                let ends = page
+                    .into_iter()
+                    .filter(|(queue, _)| self.store.is_light_queue(queue))
+                    .map(|(queue, info)| (queue, info.end_offset));
+                out.extend(rows(None, &parent, ends.collect()));
+                cursor = next;
+            }
+        }
+    }
+
+    /// Appends the removal of the first of these lite queues: as many as fit into one record. Each
+    /// comes with the offset at which it ends. When the record is confirmed, call
+    /// [`Self::finish_removals`].
+    ///
+    /// # Errors
+    ///
+    /// As [`store::MessageStore::append_removal`], or if this broker is not the writer.
+    pub fn remove_lite_queues(
+        &self,
+        queues: &[(String, i64)],
+    ) -> Result<LightQueueRemoval, PutError> {
+        let (limit, mut bytes) = (MAX_REMOVED_BYTES.min(self.record_limit()), 0);
+        let fitting = queues.iter().take_while(|(queue, _)| {
+            bytes += queue.len() + 1;
+            bytes <= limit.max(queue.len() + 1)
+        });
+        let queues = &queues[..fitting.count()];
+        let mut inner = self.inner.lock();
+        self.prepare_append(&mut inner)?;
+        let removal = self.with_record(StateRecordKind::Changes, record::NO_ROWS, |record| {
+            self.store.append_removal(record, queues)
+        });
+        self.store.drive();
+        removal
+    }
+
+    /// Removes the consumer offsets of removed queues, and then lets their offsets begin at 0
+    /// again. So no prefix of the log has a new message and an old offset. `gone` are those of the
+    /// queues that have not got another message.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::flush`]. Call it again later.
+    pub fn finish_removals(
+        &self,
+        removals: &[LightQueueRemoval],
+        gone: &[&str],
+    ) -> Result<(), PutError> {
+        let mut inner = self.inner.lock();
+        self.prepare_append(&mut inner)?;
+        self.offsets.remove_lite_queues(gone);
+        self.write_changes(&mut inner)?;
+        // Otherwise the ends in the last snapshot would bring the queues back, without messages.
+        let ends = gone
+            .chunk_by(|a, b| parent_of(a) == parent_of(b))
+            .flat_map(|queues| {
+                let ends = queues.iter().map(|queue| ((*queue).to_owned(), 0));
+                rows(None, parent_of(queues[0]), ends.collect())
+            });
+        self.write_rows(&mut inner, ends.collect())?;
+        for removal in removals {
+            self.store.finish_removal(removal);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! Removes lite topics that have got no message for the time that their parent allows
+//! (upstream `AbstractLiteLifecycleManager`), with their consumer offsets and leases.
+//!
+//! A record of the log removes the queues, so all copies agree. Subscriptions stay.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use protocol::lite;
+use store::{LightQueueRemoval, PutError};
+
+/// Queues that are copied from the store at once.
+const PAGE_QUEUES: usize = 1024;
+/// One step ends after this many pages, or when this many queues have expired.
+const PAGES_PER_STEP: usize = 128;
+const REMOVALS_PER_STEP: usize = 8192;
+
+/// The state of a master's search for expired lite topics.
+#[derive(Default)]
+pub(crate) struct LiteTopicExpiry {
+    /// When the last search began, on the monotonic clock.
+    searched: Option<Duration>,
+    /// The parents that this search has not finished, each with its cursor.
+    parents: Vec<(String, usize)>,
+    /// Records that are appended, and whose queues may still have offsets and leases.
+    removals: Vec<LightQueueRemoval>,
+    /// The epoch of the acknowledgements in which they were appended.
+    era: u64,
+}
+
+impl LiteTopicExpiry {
+    /// Does a limited part of the work, and never waits for the log.
+    pub(crate) fn step(&mut self, broker: &BrokerState) {
+        let era = broker.acks.epoch();
+        if !broker.state_log.is_writer() || era != self.era {
+            // The next master corrects offsets that lie behind the end of a removed queue.
+            *self = Self {
+                era,
+                ..Self::default()
+            };
+            return;
+        }
+        let result = self.finish(broker).and_then(|()| self.search(broker));
+        if let Err(error) = result {
+            tracing::debug!(%error, "expired lite topics are removed later");
+        }
+    }
+
+    fn finish(&mut self, broker: &BrokerState) -> Result<(), PutError> {
+        let store = &broker.store;
+        let is_confirmed = |last: &LightQueueRemoval| last.end <= store.confirm_offset();
+        if !self.removals.last().is_some_and(is_confirmed) {
+            return Ok(());
+        }
+        let names = self.removals.iter().flat_map(LightQueueRemoval::names);
+        // A queue that has got a message since goes on with its old offsets.
+        let gone: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
+        let set: HashSet<&str> = gone.iter().copied().collect();
+        // First, because leases commit offsets.
+        (broker.leases).remove_queues(|_, queue, _| set.contains(queue));
+        broker.state_log.finish_removals(&self.removals, &gone)?;
+        tracing::debug!(count = gone.len(), "lite topics have expired");
+        self.removals.clear();
+        Ok(())
+    }
+
+    fn search(&mut self, broker: &BrokerState) -> Result<(), PutError> {
+        if !self.removals.is_empty() {
+            return Ok(());
+        }
+        let (config, clock) = (broker.node.config(), &broker.node.clock);
+        let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
+        let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
+        if self.parents.is_empty() && self.searched.is_none_or(is_due) {
+            self.searched = Some(clock.monotonic());
+            let parents = broker.store.light_queue_parents().into_iter();
+            self.parents = parents.map(|parent| (parent, 0)).collect();
+        }
+        let mut expired = Vec::new();
+        for _ in 0..PAGES_PER_STEP {
+            let Some((parent, cursor)) = self.parents.pop() else {
+                break;
+            };
+            let topic = broker.metadata.topics.get(&parent);
+            let Some(time) = topic.and_then(|t| lite::expiration(&t.config.attributes)) else {
+                continue;
+            };
+            let time = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
+            let oldest = clock.now_ms().saturating_sub(time.max(config.min_lite_ttl));
+            let (page, next) = broker.store.light_queue_page(&parent, cursor, PAGE_QUEUES);
+            expired.extend(page.into_iter().filter_map(|(queue, info)| {
+                let is_quiet = info.end_offset == info.max_offset;
+                (is_quiet && info.last_store_timestamp < oldest).then_some((queue, info.max_offset))
+            }));
+            self.parents.extend(next.map(|next| (parent, next)));
+            if expired.len() >= REMOVALS_PER_STEP {
+                break;
+            }
+        }
+        // After a refusal, the next search finds the rest again.
+        let mut rest = &expired[..];
+        while !rest.is_empty() {
+            let removal = broker.state_log.remove_lite_queues(rest)?;
+            rest = &rest[removal.names().count()..];
+            self.removals.push(removal);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,481 @@
+//! The index that all light queues share (`docs/adr/0013-light-queue-index.md`).
+//!
+//! The units of all queues are entries of one [journal], in the order of the log. The units of one
+//! queue form a skip list that points backwards, and only its head is in memory. From time to time
+//! the heads are saved in a [table], so that a start need not read the whole journal. An entry has
+//! what is needed to take it back, for a log that is cut.
+//!
+//! A [`ConsumeQueue`] of a light queue is only a handle: it has a copy of the offsets, and exists
+//! while somebody uses it.
+
+mod entry;
+mod journal;
+mod table;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+
+use self::entry::{
+    JournalChange, JournalEntry, LightQueueHead, LinkedUnit, LogOrder, MAX_ENTRY, best_link, levels,
+};
+use self::journal::LightQueueJournal;
+use self::table::SavedTableState;
+use super::{ConsumeQueue, CqUnit};
+use crate::commit_log::lmq::{REMOVED, is_light_queue, split_lite_queue};
+use crate::error::StoreError;
+use crate::fs::disk::Disk;
+use crate::light_queue_map::{LightQueueMap, split};
+
+/// Name of the index's directory.
+pub(crate) const DIRECTORY: &str = "lightqueues";
+/// Handles that are kept although nobody uses them.
+const CACHED_HANDLES: usize = 1024;
+/// Most units that one call reads. Each may be a read from disk.
+const MAX_UNITS_PER_READ: usize = 32;
+/// Largest gap in the offsets that is filled, so that the units before it stay readable. Such gaps
+/// come from damaged or missing parts of the log.
+const MAX_FILLER_GAP: i64 = 4096;
+/// Queues that are looked at under the lock at once.
+pub(crate) const PAGE_QUEUES: usize = 1024;
+
+/// The offsets of a light queue at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LightQueueInfo {
+    /// First offset that can be read.
+    pub min_offset: i64,
+    /// The offset that the next visible record will have.
+    pub max_offset: i64,
+    /// The offset that the next appended record will get; at least `max_offset`.
+    pub end_offset: i64,
+    /// When its last message was stored, in milliseconds since the epoch. If this store never had
+    /// that message: when it learned of the queue.
+    pub last_store_timestamp: i64,
+}
+
+/// All light queues of a store.
+pub(crate) struct LightQueueIndex {
+    /// False if only lite queues are light queues, and other `%LMQ%…` ordinary topics.
+    has_all_names: bool,
+    journal: LightQueueJournal,
+    /// Locked before `heads`, while the table is saved and the journal is cut or expired.
+    table: Mutex<SavedTableState>,
+    heads: Mutex<LightQueueHeads>,
+}
+
+#[derive(Default)]
+struct LightQueueHeads {
+    rows: LightQueueMap<LightQueueRow>,
+    /// Queues that exist, by parent, and their sum. A row that only has a handle does not count.
+    counts: BTreeMap<Box<str>, usize>,
+    count: usize,
+    /// All handles, the oldest first.
+    handles: VecDeque<Arc<ConsumeQueue>>,
+    /// How far the log has been read.
+    order: LogOrder,
+}
+
+#[derive(Default)]
+struct LightQueueRow {
+    head: LightQueueHead,
+    handle: Option<Arc<ConsumeQueue>>,
+}
+
+impl LightQueueRow {
+    fn info(&self) -> LightQueueInfo {
+        let (head, handle) = (&self.head, self.handle.as_ref());
+        LightQueueInfo {
+            min_offset: head.min,
+            max_offset: head.max,
+            end_offset: handle.map_or(head.max, |handle| handle.end_offset()),
+            last_store_timestamp: head.last_timestamp,
+        }
+    }
+}
+
+impl LightQueueHeads {
+    /// Changes a head, and with it the counts and the handle.
+    fn update(&mut self, queue: &str, change: impl FnOnce(&mut LightQueueHead)) {
+        let row = self.rows.get_or_default(queue);
+        let existed = row.head.max > 0;
+        change(&mut row.head);
+        let exists = row.head.max > 0;
+        if let Some(handle) = &row.handle {
+            handle.min.store(row.head.min, Ordering::Release);
+            handle.max.store(row.head.max, Ordering::Release);
+        } else if !exists {
+            self.rows.remove(queue);
+        }
+        if exists != existed {
+            let (parent, step) = (split(queue).0, if exists { 1 } else { -1 });
+            self.count = self.count.saturating_add_signed(step);
+            match self.counts.get_mut(parent) {
+                Some(1) if existed => drop(self.counts.remove(parent)),
+                Some(count) => *count = count.saturating_add_signed(step),
+                None => drop(self.counts.insert(parent.into(), 1)),
+            }
+        }
+    }
+
+    /// Applies an entry that is at this position of the journal.
+    fn apply(&mut self, position: u64, entry: JournalEntry<'_>) {
+        self.order = entry.order;
+        match entry.change {
+            JournalChange::Unit(unit) => self.update(entry.queue, |head| {
+                head.link(position, entry.order, &unit);
+            }),
+            JournalChange::Head(new, _) => self.update(entry.queue, |head| *head = new),
+            JournalChange::Progress | JournalChange::TableEnd(_) => {}
+        }
+    }
+
+    /// Drops the oldest handle if nobody uses it.
+    fn close_oldest_handle(&mut self) {
+        let Some(handle) = self.handles.pop_front().filter(|h| !h.is_deleted()) else {
+            return;
+        };
+        // The row has the other reference.
+        if Arc::strong_count(&handle) > 2 {
+            return self.handles.push_back(handle);
+        }
+        // The last user may have changed the handle just before it dropped it.
+        std::sync::atomic::fence(Ordering::Acquire);
+        if let Some(row) = self.rows.get_mut(handle.topic()) {
+            row.handle = None;
+            if row.head.max == 0 {
+                self.rows.remove(handle.topic());
+            }
+        }
+    }
+}
+
+impl LightQueueHead {
+    /// Adds a unit that is at this position of the journal. What it sets does not depend on what
+    /// was there, so entries can be applied again to a table that has them already.
+    fn link(&mut self, position: u64, order: LogOrder, unit: &LinkedUnit) {
+        if unit.is_first {
+            (self.min, self.since) = (unit.offset, order.position());
+        }
+        (self.max, self.last_timestamp) = (unit.offset + 1, unit.timestamp);
+        self.set_links(unit.links.iter().map(|_| position));
+    }
+}
+
+impl LightQueueIndex {
+    /// Reads the table and the journal behind it. If they are damaged, the index is empty, and
+    /// [`Self::covered`] says so.
+    pub(crate) fn open(
+        dir: PathBuf,
+        file_size: u64,
+        disk: Arc<dyn Disk>,
+        has_all_names: bool,
+    ) -> Result<Self, StoreError> {
+        let journal = LightQueueJournal::open(dir.clone(), file_size, disk);
+        let index = Self {
+            has_all_names,
+            journal: journal.map_err(|e| StoreError::io("open", dir, e))?,
+            table: Mutex::default(),
+            heads: Mutex::default(),
+        };
+        index.load()?;
+        Ok(index)
+    }
+
+    /// Whether this name belongs to the index, and not to a topic with files of its own.
+    #[inline]
+    pub(crate) fn owns(&self, topic: &str) -> bool {
+        topic.starts_with('%')
+            && is_light_queue(topic)
+            && (self.has_all_names || split_lite_queue(topic).is_some())
+    }
+
+    /// Number of queues that have had a message and were not removed.
+    pub(crate) fn count(&self) -> usize {
+        self.heads.lock().count
+    }
+
+    pub(crate) fn count_of(&self, parent: &str) -> usize {
+        self.heads.lock().counts.get(parent).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn parents(&self) -> Vec<String> {
+        let heads = self.heads.lock();
+        heads.rows.parents().map(str::to_owned).collect()
+    }
+
+    pub(crate) fn info(&self, queue: &str) -> Option<LightQueueInfo> {
+        self.heads.lock().rows.get(queue).map(LightQueueRow::info)
+    }
+
+    /// See [`LightQueueMap::visit_page`].
+    pub(crate) fn page(
+        &self,
+        parent: &str,
+        cursor: usize,
+        limit: usize,
+    ) -> (Vec<(String, LightQueueInfo)>, Option<usize>) {
+        let (heads, mut page) = (self.heads.lock(), Vec::new());
+        let next = heads.rows.visit_page(parent, cursor, limit, |queue, row| {
+            let info = row.info();
+            page.extend((info.end_offset > 0).then(|| (queue.to_owned(), info)));
+        });
+        (page, next)
+    }
+
+    /// Whether the queue has units, and none that is older than this position of the log.
+    pub(crate) fn began_from(&self, queue: &str, position: u64) -> bool {
+        let heads = self.heads.lock();
+        let head = heads.rows.get(queue).map(|row| &row.head);
+        head.is_some_and(|head| !head.is_empty() && head.since >= position)
+    }
+
+    /// The handle of a queue, if it exists or somebody has one.
+    pub(crate) fn find(&self, queue: &str) -> Option<Arc<ConsumeQueue>> {
+        self.info(queue).map(|_| self.get(queue))
+    }
+
+    /// The handle of a queue. The queue itself begins with its first unit.
+    pub(crate) fn get(&self, queue: &str) -> Arc<ConsumeQueue> {
+        let mut heads = self.heads.lock();
+        let row = heads.rows.get_or_default(queue);
+        if let Some(handle) = &row.handle {
+            return Arc::clone(handle);
+        }
+        let handle = Arc::new(ConsumeQueue {
+            is_light: true,
+            ..ConsumeQueue::new(queue, 0, row.head.min..row.head.max)
+        });
+        row.handle = Some(Arc::clone(&handle));
+        heads.handles.push_back(Arc::clone(&handle));
+        if heads.handles.len() > CACHED_HANDLES {
+            // Two, so that the list shrinks again after many handles were in use at once.
+            heads.close_oldest_handle();
+            heads.close_oldest_handle();
+        }
+        handle
+    }
+
+    /// Lets appends continue at each queue's maximum offset. Nothing may be appended meanwhile.
+    pub(crate) fn sync_next_offsets(&self) {
+        for handle in &self.heads.lock().handles {
+            handle.next.store(handle.max_offset(), Ordering::Relaxed);
+        }
+    }
+
+    /// Adds a record's unit, or removes the queue if `offset` is [`REMOVED`]. Records must come in
+    /// the order of the log, and only once.
+    pub(crate) fn push(&self, queue: &str, offset: i64, unit: CqUnit, timestamp: i64) {
+        let order = LogOrder::at(unit.phy_offset as u64);
+        let mut heads = self.heads.lock();
+        heads.order = order;
+        heads.update(queue, |head| {
+            if offset == REMOVED {
+                return self.replace(order, queue, head, LightQueueHead::default());
+            }
+            if !(0..i64::MAX).contains(&offset) {
+                return;
+            }
+            let bridged = if head.is_empty() { 0 } else { MAX_FILLER_GAP };
+            if !(0..=bridged).contains(&(offset - head.max)) {
+                // The queue was deleted and begins again, or this log lacks its earlier records.
+                self.replace(order, queue, head, LightQueueHead::empty(offset, timestamp));
+            }
+            for next in head.max..=offset {
+                let unit = if next < offset { CqUnit::FILLER } else { unit };
+                let entry = JournalEntry {
+                    order,
+                    queue,
+                    change: JournalChange::Unit(LinkedUnit {
+                        offset: next,
+                        size: unit.size,
+                        tags_code: unit.tags_code,
+                        timestamp,
+                        is_first: head.is_empty(),
+                        links: head.links(levels(next)),
+                    }),
+                };
+                let position = self.journal.append(&entry);
+                if let JournalChange::Unit(unit) = &entry.change {
+                    head.link(position, order, unit);
+                }
+            }
+        });
+    }
+
+    fn replace(
+        &self,
+        order: LogOrder,
+        queue: &str,
+        head: &mut LightQueueHead,
+        new: LightQueueHead,
+    ) {
+        if head.max > 0 || new.max > 0 {
+            let former = std::mem::replace(head, new.clone());
+            self.journal.append(&JournalEntry {
+                order,
+                queue,
+                change: JournalChange::Head(new, Some(former)),
+            });
+        }
+    }
+
+    /// Empties a queue, so that its next record gets the offset `end`; with 0 it does not exist any
+    /// more. Records that wait to become visible never enter it. Nothing may be appended or pushed
+    /// meanwhile.
+    pub(crate) fn restart(&self, queue: &str, end: i64, now: i64) {
+        let mut heads = self.heads.lock();
+        if let Some(row) = heads.rows.get_mut(queue) {
+            if let Some(busy) = row.handle.take_if(|h| h.end_offset() > h.max_offset()) {
+                busy.deleted.store(true, Ordering::Release);
+            } else if let Some(handle) = &row.handle {
+                handle.next.store(end, Ordering::Relaxed);
+            }
+        }
+        let order = heads.order;
+        heads.update(queue, |head| {
+            self.replace(order, queue, head, LightQueueHead::empty(end, now));
+        });
+    }
+
+    /// Notes that all records below this position have been pushed. A store that never had a light
+    /// queue gets no file from this.
+    pub(crate) fn cover(&self, position: u64) {
+        let mut heads = self.heads.lock();
+        if heads.order < LogOrder::before(position) {
+            heads.order = LogOrder::before(position);
+            self.append_progress(heads.order);
+        }
+    }
+
+    fn append_progress(&self, order: LogOrder) {
+        if self.journal.end() > 0 || self.journal.has_files() {
+            self.journal.append(&JournalEntry {
+                order,
+                queue: "",
+                change: JournalChange::Progress,
+            });
+        }
+    }
+
+    /// The index has all records below this position.
+    pub(crate) fn covered(&self) -> u64 {
+        self.heads.lock().order.position()
+    }
+
+    pub(crate) fn has_files(&self) -> bool {
+        self.journal.has_files()
+    }
+
+    /// Writes new entries to the journal's files.
+    pub(crate) fn write(&self) -> Result<(), StoreError> {
+        self.journal.write()
+    }
+
+    /// The same if there are many. For callers that add them faster than sends can.
+    pub(crate) fn write_if_large(&self) -> Result<(), StoreError> {
+        self.journal.write_if_large()
+    }
+
+    /// Makes everything written so far durable.
+    pub(crate) fn sync(&self) -> Result<(), StoreError> {
+        self.journal.sync()
+    }
+
+    /// Reads some of `count` units from `offset` on. Returns false, and no unit, if one of the
+    /// entries on the way to them is not in memory.
+    pub(crate) fn units_in_memory(
+        &self,
+        queue: &str,
+        offset: i64,
+        count: usize,
+        out: &mut Vec<CqUnit>,
+    ) -> bool {
+        let read = |position, buffer: &mut [u8]| {
+            let n = self.journal.read_from_memory(position, buffer);
+            n.ok_or_else(|| io::ErrorKind::WouldBlock.into())
+        };
+        let before = out.len();
+        self.read_units(read, queue, offset, count, out).is_ok() && out.len() > before
+    }
+
+    /// The same from memory and files. Returns none for an offset that the queue does not have.
+    pub(crate) fn units(
+        &self,
+        queue: &str,
+        offset: i64,
+        count: usize,
+        out: &mut Vec<CqUnit>,
+    ) -> io::Result<()> {
+        let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
+        self.read_units(read, queue, offset, count, out)
+    }
+
+    fn read_units(
+        &self,
+        read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
+        queue: &str,
+        offset: i64,
+        count: usize,
+        out: &mut Vec<CqUnit>,
+    ) -> io::Result<()> {
+        let (max, links) = match self.heads.lock().rows.get(queue).map(|row| &row.head) {
+            Some(head) if (head.min..head.max).contains(&offset) => (head.max, head.all_links()),
+            _ => return Ok(()),
+        };
+        let end = max.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
+        let start = out.len();
+        let (mut from, mut links) = (max, links);
+        for target in (offset..end).rev() {
+            let (order, unit) = seek(&read, queue, (from, &links), target).inspect_err(|_| {
+                out.truncate(start);
+            })?;
+            let found = CqUnit {
+                phy_offset: order.position() as i64,
+                size: unit.size,
+                tags_code: unit.tags_code,
+            };
+            out.push(if found.is_filler() {
+                CqUnit::FILLER
+            } else {
+                found
+            });
+            (from, links) = (target, unit.links);
+        }
+        out[start..].reverse();
+        Ok(())
+    }
+}
+
+/// Finds the unit with the offset `target`, starting at a later offset and its links.
+fn seek(
+    read: &impl Fn(u64, &mut [u8]) -> io::Result<usize>,
+    queue: &str,
+    (from, links): (i64, &[u64]),
+    target: i64,
+) -> io::Result<(LogOrder, LinkedUnit)> {
+    let mut buffer = [0; MAX_ENTRY];
+    let mut next = best_link(from, links, target);
+    while let Some((position, offset)) = next {
+        let n = read(position, &mut buffer)?;
+        let entry = JournalEntry::decode(&buffer[..n]).filter(|(entry, _)| entry.queue == queue);
+        match entry.map(|(entry, _)| (entry.order, entry.change)) {
+            Some((order, JournalChange::Unit(unit))) if unit.offset == offset => {
+                if offset == target {
+                    return Ok((order, unit));
+                }
+                next = best_link(offset, &unit.links, target);
+            }
+            _ => break,
+        }
+    }
+    Err(io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!(
+            "unit {target} has just been removed, or is damaged: if this persists, stop the broker and delete the directory {DIRECTORY}"
+        ),
+    ))
+}

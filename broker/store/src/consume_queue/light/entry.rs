@@ -1,0 +1,344 @@
+//! The entries of the journal and of the table of light queues. Plain data without I/O.
+//!
+//! | length 2 | kind 1 | order 8 | fields of the kind | name of the queue | length 2 | CRC 4 |
+//!
+//! | Kind | Fields |
+//! |---|---|
+//! | 1, 2 (first) | offset 8, size 4, tags code 8, store timestamp 8, links 8 each |
+//! | 3, 4 (twice: new, former) | min 8, max 8, store timestamp 8, since 8, links 8 each (1 or 8) |
+//! | 5 | none |
+//! | 6 | three positions in the journal, 8 each |
+
+use smallvec::SmallVec;
+
+use crate::commit_log::record::MAX_TOPIC;
+
+/// Levels of the skip list. The highest passes 16^7 units at once.
+const LEVELS: usize = 8;
+/// Each level passes 2^4 times as many units as the one below.
+const LEVEL_BITS: u32 = 4;
+/// Length and CRC at the end of an entry.
+pub(super) const TRAILER: usize = 6;
+/// No entry is longer.
+pub(super) const MAX_ENTRY: usize = 11 + 2 * (32 + 8 * LEVELS) + MAX_TOPIC + TRAILER;
+
+/// Positions in the journal. The one of level `l` is that of the newest earlier unit whose offset
+/// plus one is a multiple of `16^l`.
+pub(super) type SkipLinks = SmallVec<[u64; LEVELS]>;
+
+/// Number of links of the unit with this offset.
+pub(super) fn levels(offset: i64) -> usize {
+    LEVELS.min(1 + (offset.wrapping_add(1).trailing_zeros() / LEVEL_BITS) as usize)
+}
+
+/// The link of a unit with the offset `from` that gets closest to the earlier offset `target`
+/// without passing it, and the offset to which it leads.
+pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i64)> {
+    links.iter().enumerate().rev().find_map(|(level, link)| {
+        let bits = level as u32 * LEVEL_BITS;
+        let offset = (from >> bits << bits) - 1;
+        (offset >= target).then_some((*link, offset))
+    })
+}
+
+/// What is in memory of one light queue. The default is a queue that does not exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LightQueueHead {
+    pub(super) min: i64,
+    pub(super) max: i64,
+    pub(super) last_timestamp: i64,
+    /// Units of this name before this position of the log are expired, or were removed.
+    pub(super) since: u64,
+    /// The links that the next unit would have on each level. Short queues need only the first.
+    last: u64,
+    upper: Option<Box<[u64; LEVELS - 1]>>,
+}
+
+impl LightQueueHead {
+    /// A queue without units whose next offset is `end`.
+    pub(super) fn empty(end: i64, last_timestamp: i64) -> Self {
+        Self {
+            min: end,
+            max: end,
+            last_timestamp,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.min >= self.max
+    }
+
+    pub(super) fn links(&self, levels: usize) -> SkipLinks {
+        let upper = self.upper.as_deref().unwrap_or(&[0; LEVELS - 1]);
+        let mut links = SkipLinks::from_slice(&[self.last]);
+        links.extend_from_slice(&upper[..levels - 1]);
+        links
+    }
+
+    /// The links from which a search starts.
+    pub(super) fn all_links(&self) -> SkipLinks {
+        self.links(self.stored_levels())
+    }
+
+    fn stored_levels(&self) -> usize {
+        if self.max >> LEVEL_BITS > 0 {
+            LEVELS
+        } else {
+            1
+        }
+    }
+
+    pub(super) fn set_links(&mut self, links: impl IntoIterator<Item = u64>) {
+        for (level, link) in links.into_iter().enumerate() {
+            match level {
+                0 => self.last = link,
+                _ => self.upper.get_or_insert_default()[level - 1] = link,
+            }
+        }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        for field in [self.min, self.max, self.last_timestamp, self.since as i64] {
+            out.extend_from_slice(&field.to_be_bytes());
+        }
+        encode_links(&self.all_links(), out);
+    }
+
+    fn decode(fields: &mut FieldReader<'_>) -> Option<Self> {
+        let mut head = Self {
+            min: fields.i64()?,
+            max: fields.i64()?,
+            last_timestamp: fields.i64()?,
+            since: fields.u64()?,
+            ..Self::default()
+        };
+        head.set_links(fields.links(head.stored_levels())?);
+        (0..=head.max).contains(&head.min).then_some(head)
+    }
+}
+
+/// One message of a light queue. Its record is at the [`LogOrder::position`] of the entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LinkedUnit {
+    pub(super) offset: i64,
+    pub(super) size: i32,
+    pub(super) tags_code: i64,
+    pub(super) timestamp: i64,
+    /// The queue was empty before.
+    pub(super) is_first: bool,
+    pub(super) links: SkipLinks,
+}
+
+/// What the end of the table says about the journal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TableExtent {
+    /// The table has all entries below this position.
+    pub(super) from: u64,
+    /// It has none from this position on, and may have those in between.
+    pub(super) until: u64,
+    /// Its minimum offsets lie behind the units below this position.
+    pub(super) expired: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum JournalChange {
+    Unit(LinkedUnit),
+    /// The queue's new state and, in the journal, the former one.
+    Head(LightQueueHead, Option<LightQueueHead>),
+    /// Only says how far the log has been read.
+    Progress,
+    TableEnd(TableExtent),
+}
+
+/// A place in the log: at a record, or before it. Orders never decrease within the journal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogOrder(u64);
+
+impl LogOrder {
+    pub(super) fn before(position: u64) -> Self {
+        Self(position.saturating_mul(2))
+    }
+
+    pub(super) fn at(position: u64) -> Self {
+        Self(position.saturating_mul(2) | 1)
+    }
+
+    pub(super) fn position(self) -> u64 {
+        self.0 / 2
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct JournalEntry<'a> {
+    pub(super) order: LogOrder,
+    pub(super) queue: &'a str,
+    pub(super) change: JournalChange,
+}
+
+struct FieldReader<'a>(&'a [u8]);
+
+impl FieldReader<'_> {
+    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (field, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*field)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.take().map(u64::from_be_bytes)
+    }
+
+    fn i64(&mut self) -> Option<i64> {
+        self.take().map(i64::from_be_bytes)
+    }
+
+    fn links(&mut self, levels: usize) -> Option<SkipLinks> {
+        let mut links = SkipLinks::new();
+        for _ in 0..levels {
+            links.push(self.u64()?);
+        }
+        Some(links)
+    }
+}
+
+fn encode_links(links: &[u64], out: &mut Vec<u8>) {
+    for link in links {
+        out.extend_from_slice(&link.to_be_bytes());
+    }
+}
+
+impl<'a> JournalEntry<'a> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let start = out.len();
+        let kind = match &self.change {
+            JournalChange::Unit(unit) => 1 + u8::from(unit.is_first),
+            JournalChange::Head(_, former) => 3 + u8::from(former.is_some()),
+            JournalChange::Progress => 5,
+            JournalChange::TableEnd(_) => 6,
+        };
+        out.extend_from_slice(&[0, 0, kind]);
+        out.extend_from_slice(&self.order.0.to_be_bytes());
+        match &self.change {
+            JournalChange::Unit(unit) => {
+                out.extend_from_slice(&unit.offset.to_be_bytes());
+                out.extend_from_slice(&unit.size.to_be_bytes());
+                out.extend_from_slice(&unit.tags_code.to_be_bytes());
+                out.extend_from_slice(&unit.timestamp.to_be_bytes());
+                encode_links(&unit.links, out);
+            }
+            JournalChange::Head(head, former) => {
+                head.encode(out);
+                if let Some(former) = former {
+                    former.encode(out);
+                }
+            }
+            JournalChange::Progress => {}
+            JournalChange::TableEnd(end) => encode_links(&[end.from, end.until, end.expired], out),
+        }
+        out.extend_from_slice(self.queue.as_bytes());
+        let length = ((out.len() - start + TRAILER) as u16).to_be_bytes();
+        out[start..start + 2].copy_from_slice(&length);
+        out.extend_from_slice(&length);
+        let crc = crc32fast::hash(&out[start..]);
+        out.extend_from_slice(&crc.to_be_bytes());
+    }
+
+    /// The entry at the start of `bytes` and its length; `None` if it is incomplete or damaged.
+    pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
+        let length = usize::from(u16::from_be_bytes(*bytes.first_chunk()?));
+        let (content, crc) = bytes.get(..length)?.split_last_chunk()?;
+        if crc32fast::hash(content).to_be_bytes() != *crc {
+            return None;
+        }
+        let mut fields = FieldReader(content.get(2..content.len().checked_sub(2)?)?);
+        let ([kind], order) = (fields.take()?, LogOrder(fields.u64()?));
+        let change = match kind {
+            1 | 2 => {
+                let offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
+                JournalChange::Unit(LinkedUnit {
+                    offset,
+                    size: i32::from_be_bytes(fields.take()?),
+                    tags_code: fields.i64()?,
+                    timestamp: fields.i64()?,
+                    is_first: kind == 2,
+                    links: fields.links(levels(offset))?,
+                })
+            }
+            3 => JournalChange::Head(LightQueueHead::decode(&mut fields)?, None),
+            4 => JournalChange::Head(
+                LightQueueHead::decode(&mut fields)?,
+                Some(LightQueueHead::decode(&mut fields)?),
+            ),
+            5 => JournalChange::Progress,
+            6 => JournalChange::TableEnd(TableExtent {
+                from: fields.u64()?,
+                until: fields.u64()?,
+                expired: fields.u64()?,
+            }),
+            _ => return None,
+        };
+        let entry = Self {
+            order,
+            queue: std::str::from_utf8(fields.0).ok()?,
+            change,
+        };
+        Some((entry, length))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_read_back_and_no_damaged_one_does() {
+        let mut long = LightQueueHead::empty(4096, 9);
+        long.set_links(1..=LEVELS as u64);
+        let unit = LinkedUnit {
+            offset: 255,
+            size: 100,
+            tags_code: -1,
+            timestamp: 7,
+            is_first: true,
+            links: SkipLinks::from_slice(&[1, 2, 3]),
+        };
+        let queue = "q".repeat(MAX_TOPIC);
+        for change in [
+            JournalChange::Unit(unit),
+            JournalChange::Head(LightQueueHead::empty(3, 4), None),
+            JournalChange::Head(long.clone(), Some(long)),
+            JournalChange::Progress,
+            JournalChange::TableEnd(TableExtent::default()),
+        ] {
+            let entry = JournalEntry {
+                order: LogOrder::at(77),
+                queue: &queue,
+                change,
+            };
+            let mut bytes = Vec::new();
+            entry.encode(&mut bytes);
+            assert!(bytes.len() <= MAX_ENTRY);
+            assert_eq!(JournalEntry::decode(&bytes), Some((entry, bytes.len())));
+            for at in 0..bytes.len() {
+                let mut damaged = bytes.clone();
+                damaged[at] ^= 0x10;
+                assert_eq!(JournalEntry::decode(&damaged), None);
+                assert_eq!(JournalEntry::decode(&bytes[..at]), None);
+            }
+        }
+    }
+
+    #[test]
+    fn a_search_takes_at_most_fifteen_steps_on_each_level() {
+        let end = 16_i64.pow(5) - 1;
+        for target in (0..end).step_by(997) {
+            let (mut at, mut links, mut steps) = (end, LEVELS, 0);
+            while at != target {
+                at = best_link(at, &vec![0; links], target).unwrap().1;
+                (links, steps) = (levels(at), steps + 1);
+            }
+            assert!(steps <= 15 * 5, "{steps} steps to {target}");
+        }
+    }
+}

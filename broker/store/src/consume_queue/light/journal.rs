@@ -1,0 +1,279 @@
+//! The journal of the light queues: one sequence of entries, in files that are named after their
+//! first position. Its end is in memory, too.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
+
+use super::entry::{JournalEntry, MAX_ENTRY};
+use crate::commit_log::segment::{file_name, numbered_files};
+use crate::consume_queue::remove_directory;
+use crate::error::StoreError;
+use crate::fs::disk::{Disk, read_full_at, write_all_at};
+
+/// Written bytes that stay in memory, for consumers that keep up: about 45,000 messages.
+const RETAINED_BYTES: usize = 4 << 20;
+/// Read size of a scan.
+const SCAN_BYTES: usize = 256 << 10;
+
+pub(super) struct LightQueueJournal {
+    pub(super) dir: PathBuf,
+    pub(super) disk: Arc<dyn Disk>,
+    /// A file that has reached this size gets no more entries.
+    file_size: u64,
+    /// Locked first, while files are written, synced, cut or deleted.
+    progress: Mutex<JournalProgress>,
+    files: RwLock<BTreeMap<u64, Arc<File>>>,
+    tail: Mutex<JournalTail>,
+}
+
+#[derive(Default)]
+struct JournalProgress {
+    written: u64,
+    synced: u64,
+}
+
+#[derive(Default)]
+struct JournalTail {
+    /// Not greater than [`JournalProgress::written`].
+    start: u64,
+    bytes: Vec<u8>,
+}
+
+impl JournalTail {
+    fn end(&self) -> u64 {
+        self.start + self.bytes.len() as u64
+    }
+}
+
+impl LightQueueJournal {
+    /// Opens the files up to the first gap. The caller must [cut](Self::cut) the journal at its
+    /// last valid entry. The directory is created with the first file.
+    pub(super) fn open(dir: PathBuf, file_size: u64, disk: Arc<dyn Disk>) -> io::Result<Self> {
+        let (mut files, mut end) = (BTreeMap::new(), None);
+        for base in numbered_files(&dir)? {
+            let path = dir.join(file_name(base));
+            if end.is_some_and(|end| end != base) {
+                fs::remove_file(path)?;
+                continue;
+            }
+            let file = OpenOptions::new().read(true).write(true).open(path)?;
+            end = Some(base.saturating_add(file.metadata()?.len()));
+            files.insert(base, Arc::new(file));
+        }
+        let end = end.unwrap_or(0);
+        Ok(Self {
+            dir,
+            disk,
+            file_size,
+            progress: Mutex::new(JournalProgress {
+                written: end,
+                synced: 0,
+            }),
+            files: RwLock::new(files),
+            tail: Mutex::new(JournalTail {
+                start: end,
+                bytes: Vec::new(),
+            }),
+        })
+    }
+
+    pub(super) fn error(&self, action: &'static str) -> impl Fn(io::Error) -> StoreError {
+        move |error| StoreError::io(action, &self.dir, error)
+    }
+
+    pub(super) fn has_files(&self) -> bool {
+        !self.files.read().is_empty()
+    }
+
+    pub(super) fn start(&self) -> u64 {
+        self.files.read().keys().next().map_or(0, |base| *base)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.tail.lock().end()
+    }
+
+    /// Adds an entry in memory and returns its position.
+    pub(super) fn append(&self, entry: &JournalEntry<'_>) -> u64 {
+        let mut tail = self.tail.lock();
+        let position = tail.end();
+        entry.encode(&mut tail.bytes);
+        position
+    }
+
+    /// Reads from memory; `None` if the position is not there.
+    pub(super) fn read_from_memory(&self, position: u64, buffer: &mut [u8]) -> Option<usize> {
+        let tail = self.tail.lock();
+        let from = usize::try_from(position.checked_sub(tail.start)?).ok()?;
+        let bytes = tail.bytes.get(from..).unwrap_or_default();
+        let n = bytes.len().min(buffer.len());
+        buffer[..n].copy_from_slice(&bytes[..n]);
+        Some(n)
+    }
+
+    /// Reads from memory or from one file. Reads nothing of a deleted file.
+    pub(super) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(n) = self.read_from_memory(position, buffer) {
+            return Ok(n);
+        }
+        let files = self.files.read();
+        let Some((&base, file)) = files.range(..=position).next_back() else {
+            return Ok(0);
+        };
+        let file = Arc::clone(file);
+        drop(files);
+        read_full_at(&file, buffer, position - base)
+    }
+
+    /// Writes the new entries, if there are so many that they should not wait in memory.
+    pub(super) fn write_if_large(&self) -> Result<(), StoreError> {
+        if self.tail.lock().bytes.len() < 2 * RETAINED_BYTES {
+            return Ok(());
+        }
+        self.write()
+    }
+
+    /// Writes the new entries.
+    pub(super) fn write(&self) -> Result<(), StoreError> {
+        let mut progress = self.progress.lock();
+        let from = progress.written;
+        let mut bytes = vec![0; (self.end() - from) as usize];
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let (base, file) = self.file_for(from).map_err(self.error("create"))?;
+        self.read_from_memory(from, &mut bytes);
+        if let Err(error) = write_all_at(&*self.disk, &file, &bytes, from - base) {
+            return Err(self.error("write")(error));
+        }
+        progress.written += bytes.len() as u64;
+        let mut tail = self.tail.lock();
+        let old = ((progress.written - tail.start) as usize).saturating_sub(RETAINED_BYTES);
+        if old > RETAINED_BYTES / 4 {
+            tail.bytes.drain(..old);
+            tail.bytes.shrink_to(4 * RETAINED_BYTES);
+            tail.start += old as u64;
+        }
+        Ok(())
+    }
+
+    fn file_for(&self, position: u64) -> io::Result<(u64, Arc<File>)> {
+        if let Some((base, file)) = self.files.read().last_key_value()
+            && position - base < self.file_size
+        {
+            return Ok((*base, Arc::clone(file)));
+        }
+        fs::create_dir_all(&self.dir)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(self.dir.join(file_name(position)))?;
+        self.sync_directory()?;
+        let file = Arc::new(file);
+        self.files.write().insert(position, Arc::clone(&file));
+        Ok((position, file))
+    }
+
+    pub(super) fn sync_directory(&self) -> io::Result<()> {
+        self.disk.sync_data(&File::open(&self.dir)?)
+    }
+
+    /// Makes everything written so far durable.
+    pub(super) fn sync(&self) -> Result<(), StoreError> {
+        let mut progress = self.progress.lock();
+        let (files, mut end) = (self.files.read().clone(), progress.written);
+        for (base, file) in files.iter().rev() {
+            if end <= progress.synced {
+                break;
+            }
+            self.disk.sync_data(file).map_err(self.error("sync"))?;
+            end = *base;
+        }
+        progress.synced = progress.written;
+        Ok(())
+    }
+
+    /// Removes the entries from `position` on. They do not return after a power cut.
+    pub(super) fn cut(&self, position: u64) -> Result<(), StoreError> {
+        let mut progress = self.progress.lock();
+        let removed = self.files.write().split_off(&(position + 1));
+        for base in removed.keys().rev() {
+            fs::remove_file(self.dir.join(file_name(*base))).map_err(self.error("remove"))?;
+            self.sync_directory().map_err(self.error("sync"))?;
+        }
+        // A write that failed may have left bytes behind `written`.
+        progress.written = progress.written.min(position);
+        progress.synced = progress.synced.min(position);
+        let last = self.files.read().clone().pop_last();
+        if let Some((base, file)) = last {
+            let length = progress.written - base;
+            if file.metadata().map_err(self.error("look at"))?.len() > length {
+                file.set_len(length).map_err(self.error("cut"))?;
+                self.disk.sync_data(&file).map_err(self.error("sync"))?;
+            }
+        }
+        let mut tail = self.tail.lock();
+        tail.start = tail.start.min(position);
+        let kept = (position - tail.start) as usize;
+        tail.bytes.truncate(kept);
+        Ok(())
+    }
+
+    /// Whether [`Self::remove_below`] would delete a file.
+    pub(super) fn has_file_below(&self, position: u64) -> bool {
+        self.files.read().range(..=position).nth(1).is_some()
+    }
+
+    /// Deletes the files that end at or below `position`. The last one always stays.
+    pub(super) fn remove_below(&self, position: u64) -> Result<(), StoreError> {
+        let _progress = self.progress.lock();
+        while self.has_file_below(position) {
+            let first = self.start();
+            fs::remove_file(self.dir.join(file_name(first))).map_err(self.error("remove"))?;
+            self.files.write().remove(&first);
+        }
+        Ok(())
+    }
+
+    /// Deletes the directory. The next entry has the position 0.
+    pub(super) fn clear(&self) -> Result<(), StoreError> {
+        let mut progress = self.progress.lock();
+        remove_directory(&self.dir)?;
+        self.files.write().clear();
+        *self.tail.lock() = JournalTail::default();
+        *progress = JournalProgress::default();
+        Ok(())
+    }
+}
+
+/// Calls `visit` with each entry from `position` on, and its position, until it returns false.
+/// Returns the position of that entry, or of the first one that is missing or damaged.
+pub(super) fn scan(
+    read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
+    mut position: u64,
+    mut visit: impl FnMut(u64, JournalEntry<'_>) -> bool,
+) -> io::Result<u64> {
+    const { assert!(SCAN_BYTES >= MAX_ENTRY) };
+    let mut buffer = vec![0; SCAN_BYTES];
+    loop {
+        let (start, n) = (position, read(position, &mut buffer)?);
+        while let Some((entry, length)) =
+            JournalEntry::decode(&buffer[(position - start) as usize..n])
+        {
+            if !visit(position, entry) {
+                return Ok(position);
+            }
+            position += length as u64;
+        }
+        if position == start {
+            return Ok(position);
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Saves and loads the heads of the light queues, and shortens the journal at both ends.
+//!
+//! The file `table` has an entry for each queue, and a [`TableExtent`]. It is written page by page
+//! while messages arrive, so some heads are newer than others. Applying the journal from where it
+//! ended before the first page makes all of them right.
+
+use std::fs::{self, File};
+use std::io;
+
+use super::entry::{
+    JournalChange, JournalEntry, LightQueueHead, LogOrder, MAX_ENTRY, TRAILER, TableExtent,
+};
+use super::journal::scan;
+use super::{LightQueueHeads, LightQueueIndex, PAGE_QUEUES, seek};
+use crate::consume_queue::partition;
+use crate::error::StoreError;
+use crate::fs::disk::{read_full_at, write_all_at};
+
+const TABLE: &str = "table";
+const NEW_TABLE: &str = "table.tmp";
+/// The table is saved when the journal has grown by this much, and by [`BYTES_PER_QUEUE`] for each
+/// queue. So a start reads less of the journal than of a large table, and saving takes a fixed
+/// share of the work.
+const MIN_JOURNAL_BYTES: u64 = 32 << 20;
+const BYTES_PER_QUEUE: u64 = 64;
+
+#[derive(Default)]
+pub(super) struct SavedTableState {
+    saved: TableExtent,
+    /// Where the journal ended at the last attempt to save.
+    attempted: u64,
+    /// The minimum offsets lie behind the units below this position of the journal.
+    expired: u64,
+}
+
+impl LightQueueIndex {
+    fn scan_journal(
+        &self,
+        from: u64,
+        visit: impl FnMut(u64, JournalEntry<'_>) -> bool,
+    ) -> Result<u64, StoreError> {
+        let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
+        scan(read, from, visit).map_err(self.journal.error("read"))
+    }
+
+    pub(super) fn load(&self) -> Result<(), StoreError> {
+        let mut heads = LightQueueHeads::default();
+        let saved = self.read_table(&mut heads);
+        let saved = saved.map_err(self.journal.error("read"))?;
+        let mut end = None;
+        if let Some(saved) = saved.filter(|saved| self.journal.start() <= saved.expired) {
+            let valid = self.scan_journal(saved.from, |position, entry| {
+                heads.apply(position, entry);
+                true
+            })?;
+            end = (saved.until..=self.journal.end())
+                .contains(&valid)
+                .then_some(valid);
+        }
+        let (Some(saved), Some(end)) = (saved, end) else {
+            tracing::warn!("the index of the light queues is damaged, rebuilding it from the log");
+            self.clear()?;
+            // An index without files would pass for that of a store without light queues.
+            self.journal.append(&JournalEntry {
+                order: LogOrder::default(),
+                queue: "",
+                change: JournalChange::Progress,
+            });
+            return self.journal.write();
+        };
+        *self.heads.lock() = heads;
+        *self.table.lock() = SavedTableState {
+            saved,
+            attempted: saved.from,
+            expired: saved.expired,
+        };
+        self.journal.cut(end)
+    }
+
+    /// Returns `None` if the table is damaged. A missing one is empty.
+    fn read_table(&self, heads: &mut LightQueueHeads) -> io::Result<Option<TableExtent>> {
+        let file = match File::open(self.journal.dir.join(TABLE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(Default::default())),
+            file => file?,
+        };
+        let mut extent = None;
+        let read = |position, buffer: &mut [u8]| read_full_at(&file, buffer, position);
+        scan(read, 0, |position, entry| {
+            if let JournalChange::TableEnd(end) = entry.change {
+                extent = Some(end);
+            }
+            heads.apply(position, entry);
+            true
+        })?;
+        Ok(extent)
+    }
+
+    /// Saves the table if the journal has grown enough.
+    pub(crate) fn save_if_due(&self) -> Result<(), StoreError> {
+        // Retention may hold the lock for seconds.
+        let Some(mut table) = self.table.try_lock() else {
+            return Ok(());
+        };
+        let due = MIN_JOURNAL_BYTES.max(BYTES_PER_QUEUE * self.count() as u64);
+        if self.journal.end() < table.attempted + due {
+            return Ok(());
+        }
+        self.save(&mut table, None)
+    }
+
+    /// `cut` is where the journal ends, if the caller is about to cut it there.
+    fn save(&self, table: &mut SavedTableState, cut: Option<u64>) -> Result<(), StoreError> {
+        let journal = &self.journal;
+        let end = || {
+            let heads = self.heads.lock();
+            (heads.order, cut.unwrap_or_else(|| journal.end()))
+        };
+        let (order, from) = end();
+        table.attempted = from;
+        let path = journal.dir.join(NEW_TABLE);
+        let write = || -> Result<TableExtent, StoreError> {
+            journal.write()?;
+            let file = File::create(&path).map_err(journal.error("create"))?;
+            let (mut bytes, mut length) = (Vec::new(), 0);
+            let mut flush = |bytes: &mut Vec<u8>| {
+                let written = write_all_at(&*journal.disk, &file, bytes, length);
+                length += bytes.len() as u64;
+                bytes.clear();
+                written.map_err(journal.error("write"))
+            };
+            for parent in self.parents() {
+                let mut cursor = Some(0);
+                while let Some(at) = cursor {
+                    cursor = self.encode_page(&parent, at, &mut bytes);
+                    flush(&mut bytes)?;
+                }
+            }
+            let extent = TableExtent {
+                from,
+                until: end().1,
+                expired: table.expired,
+            };
+            let last = JournalEntry {
+                order,
+                queue: "",
+                change: JournalChange::TableEnd(extent),
+            };
+            last.encode(&mut bytes);
+            flush(&mut bytes)?;
+            // The heads point into the journal.
+            journal.write()?;
+            journal.sync()?;
+            let synced = journal.disk.sync_data(&file);
+            synced.map_err(journal.error("sync"))?;
+            fs::rename(&path, journal.dir.join(TABLE)).map_err(journal.error("rename"))?;
+            Ok(extent)
+        };
+        table.saved = write().inspect_err(|_| {
+            // Usually the disk is full. Do not leave the incomplete file there.
+            let _ = fs::remove_file(&path);
+        })?;
+        journal.sync_directory().map_err(journal.error("sync"))
+    }
+
+    fn encode_page(&self, parent: &str, cursor: usize, out: &mut Vec<u8>) -> Option<usize> {
+        let heads = self.heads.lock();
+        (heads.rows).visit_page(parent, cursor, PAGE_QUEUES, |queue, row| {
+            if row.head.max > 0 {
+                let entry = JournalEntry {
+                    order: LogOrder::default(),
+                    queue,
+                    change: JournalChange::Head(row.head.clone(), None),
+                };
+                entry.encode(out);
+            }
+        })
+    }
+
+    /// Raises the minimum offsets after log files were deleted, and deletes the journal's files
+    /// that have only such units. The work depends on the number of deleted messages alone.
+    pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
+        let mut table = self.table.lock();
+        let (end, mut is_behind) = (self.journal.end(), false);
+        table.expired = self.scan_journal(table.expired, |_, entry| {
+            let position = entry.order.position();
+            is_behind = position >= log_min;
+            if let (JournalChange::Unit(unit), false) = (&entry.change, is_behind) {
+                self.heads.lock().update(entry.queue, |head| {
+                    if head.since <= position {
+                        head.min = head.min.max(unit.offset + 1).min(head.max);
+                    }
+                });
+            }
+            !is_behind
+        })?;
+        if self.journal.has_file_below(table.expired) {
+            self.save(&mut table, None)?;
+            self.journal.remove_below(table.expired)?;
+        }
+        if !is_behind && table.expired < end {
+            return Err(self.damaged(table.expired));
+        }
+        Ok(())
+    }
+
+    fn damaged(&self, position: u64) -> StoreError {
+        StoreError::Damaged(format!(
+            "the index of the light queues is damaged at {position}: stop the broker and delete {}",
+            self.journal.dir.display()
+        ))
+    }
+
+    /// Takes back what the records from `position` on have done. Nothing may be appended or pushed
+    /// meanwhile.
+    pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
+        let mut table = self.table.lock();
+        let order = LogOrder::before(position);
+        if self.heads.lock().order > order {
+            let mut end = self.journal.end();
+            while let Some(start) = self.undo_last(end, order, log_min)? {
+                end = start;
+            }
+            self.heads.lock().order = order;
+            table.expired = table.expired.min(end);
+            table.attempted = table.attempted.min(end);
+            if end < table.saved.until {
+                match self.save(&mut table, Some(end)) {
+                    // Without a table, the next start may have to rebuild the index.
+                    Err(error) if error.is_disk_full() => self.remove_table(&mut table)?,
+                    other => other?,
+                }
+            }
+            self.journal.cut(end)?;
+            self.append_progress(order);
+        }
+        self.sync_next_offsets();
+        Ok(())
+    }
+
+    fn remove_table(&self, table: &mut SavedTableState) -> Result<(), StoreError> {
+        fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
+        (table.saved, table.attempted) = (TableExtent::default(), 0);
+        let synced = self.journal.sync_directory();
+        synced.map_err(self.journal.error("sync"))
+    }
+
+    /// Takes back the entry that ends at `end`, if it is behind `kept`. Returns its start.
+    fn undo_last(&self, end: u64, kept: LogOrder, log_min: u64) -> Result<Option<u64>, StoreError> {
+        if end <= self.journal.start() {
+            return Ok(None);
+        }
+        let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
+        let mut buffer = [0; MAX_ENTRY];
+        let trailer = end.saturating_sub(TRAILER as u64);
+        read(trailer, &mut buffer[..TRAILER]).map_err(self.journal.error("read"))?;
+        let start = end.saturating_sub(u64::from(u16::from_be_bytes([buffer[0], buffer[1]])));
+        let n = read(start, &mut buffer).map_err(self.journal.error("read"))?;
+        let (entry, _) = JournalEntry::decode(&buffer[..n])
+            .filter(|(_, length)| start + *length as u64 == end)
+            .ok_or_else(|| self.damaged(start))?;
+        if entry.order <= kept {
+            return Ok(None);
+        }
+        let queue = entry.queue;
+        match entry.change {
+            JournalChange::Unit(unit) => {
+                let previous = (!unit.is_first)
+                    .then(|| seek(&read, queue, (unit.offset, &unit.links), unit.offset - 1).ok())
+                    .flatten();
+                self.heads.lock().update(queue, |head| {
+                    (head.min, head.max) = (head.min.min(unit.offset), unit.offset);
+                    head.set_links(unit.links);
+                    if let Some((_, previous)) = previous {
+                        head.last_timestamp = previous.timestamp;
+                    }
+                });
+            }
+            JournalChange::Head(_, former) => {
+                let mut former: LightQueueHead = former.unwrap_or_default();
+                // Retention has not seen this queue since it was replaced.
+                let links = former.all_links();
+                let is_expired = |offset| {
+                    let found = seek(&read, queue, (former.max, &links), offset).ok();
+                    Ok(found.is_none_or(|(order, _)| order.position() < log_min))
+                };
+                let min = partition(former.min, former.max, is_expired);
+                former.min = min.map_err(self.journal.error("read"))?;
+                self.heads.lock().update(queue, |head| *head = former);
+            }
+            JournalChange::Progress | JournalChange::TableEnd(_) => {}
+        }
+        Ok(Some(start))
+    }
+
+    /// Removes all queues and files. Nothing may be appended or pushed meanwhile.
+    pub(crate) fn clear(&self) -> Result<(), StoreError> {
+        let mut table = self.table.lock();
+        let mut heads = self.heads.lock();
+        let former = std::mem::take(&mut *heads);
+        // Pulls that wait keep their handles.
+        for handle in former.handles.into_iter().filter(|h| !h.is_deleted()) {
+            heads.rows.get_or_default(handle.topic()).handle = Some(handle.clone());
+            heads.update(handle.topic(), |_| {});
+            heads.handles.push_back(handle);
+        }
+        drop(heads);
+        self.sync_next_offsets();
+        *table = SavedTableState::default();
+        self.journal.clear()
+    }
+}

@@ -1,0 +1,245 @@
+//! A map by the names of light queues that stays small with millions of entries.
+
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
+
+use hashbrown::HashTable;
+
+use crate::commit_log::lmq::{LITE_QUEUE_PREFIX, split_lite_queue};
+
+/// Removed names stay in memory until they take this many bytes, and more than the others.
+const MIN_GARBAGE_BYTES: usize = 4096;
+/// Bits of [`NameSlot::name`] that hold the length.
+const LENGTH_BITS: u32 = 16;
+
+/// A map from full names of light queues to values, grouped by parent topic.
+///
+/// An entry takes its value, its name without the parent, and 17 to 29 bytes. It has no allocation
+/// of its own. Light queues that are no lite topics have the parent `""`. A name must be shorter
+/// than 64 KiB, and not empty.
+#[derive(Debug, Default)]
+pub struct LightQueueMap<V> {
+    parents: BTreeMap<Box<str>, NameTable<V>>,
+}
+
+#[derive(Debug, Default)]
+struct NameTable<V> {
+    slots: Vec<NameSlot<V>>,
+    free: Vec<u32>,
+    /// All names, one after the other.
+    names: String,
+    /// Bytes of `names` that no slot uses.
+    garbage: usize,
+    /// Slot and hash. With the hash, the table grows without reading the names.
+    index: HashTable<(u32, u32)>,
+    hasher: foldhash::fast::RandomState,
+}
+
+#[derive(Debug, Default)]
+struct NameSlot<V> {
+    /// Start and length in [`NameTable::names`]; 0 in a free slot.
+    name: u64,
+    value: V,
+}
+
+impl<V> NameSlot<V> {
+    fn name<'a>(&self, names: &'a str) -> &'a str {
+        let start = (self.name >> LENGTH_BITS) as usize;
+        &names[start..start + usize::from(self.name as u16)]
+    }
+}
+
+fn push_name(names: &mut String, name: &str) -> u64 {
+    let start = names.len() as u64;
+    names.push_str(name);
+    start << LENGTH_BITS | name.len() as u64
+}
+
+/// `HashTable` uses the highest and the lowest bits of a hash.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}
+
+impl<V: Default> NameTable<V> {
+    fn hash(&self, name: &str) -> u32 {
+        self.hasher.hash_one(name) as u32
+    }
+
+    fn find(&self, name: &str, hash: u32) -> Option<usize> {
+        let is_it = |&(slot, known): &(u32, u32)| {
+            known == hash && self.slots[slot as usize].name(&self.names) == name
+        };
+        Some(self.index.find(widen(hash), is_it)?.0 as usize)
+    }
+
+    fn get_or_default(&mut self, name: &str) -> &mut V {
+        let hash = self.hash(name);
+        let slot = self.find(name, hash).unwrap_or_else(|| {
+            let slot = self.free.pop().unwrap_or_else(|| {
+                self.slots.push(NameSlot::default());
+                (self.slots.len() - 1) as u32
+            });
+            self.slots[slot as usize].name = push_name(&mut self.names, name);
+            self.index
+                .insert_unique(widen(hash), (slot, hash), |(_, hash)| widen(*hash));
+            slot as usize
+        });
+        &mut self.slots[slot].value
+    }
+
+    fn remove(&mut self, name: &str) -> Option<V> {
+        let hash = self.hash(name);
+        let slot = self.find(name, hash)?;
+        let is_it = |entry: &(u32, u32)| entry.0 as usize == slot;
+        self.index.find_entry(widen(hash), is_it).ok()?.remove();
+        self.free.push(slot as u32);
+        let removed = std::mem::take(&mut self.slots[slot]);
+        self.garbage += name.len();
+        if self.garbage > MIN_GARBAGE_BYTES.max(self.names.len() / 2) {
+            let mut names = String::with_capacity(self.names.len() - self.garbage);
+            for slot in self.slots.iter_mut().filter(|slot| slot.name != 0) {
+                slot.name = push_name(&mut names, slot.name(&self.names));
+            }
+            (self.names, self.garbage) = (names, 0);
+        }
+        Some(removed.value)
+    }
+}
+
+/// The parent of a light queue, and its name below the parent.
+pub(crate) fn split(queue: &str) -> (&str, &str) {
+    split_lite_queue(queue).unwrap_or(("", queue))
+}
+
+impl<V: Default> LightQueueMap<V> {
+    /// Number of entries.
+    pub fn len(&self) -> usize {
+        self.parents.values().map(|table| table.index.len()).sum()
+    }
+
+    /// Whether there is no entry.
+    pub fn is_empty(&self) -> bool {
+        self.parents.is_empty()
+    }
+
+    /// The value of a queue.
+    pub fn get(&self, queue: &str) -> Option<&V> {
+        let (parent, name) = split(queue);
+        let table = self.parents.get(parent)?;
+        Some(&table.slots[table.find(name, table.hash(name))?].value)
+    }
+
+    /// The same, to change it.
+    pub fn get_mut(&mut self, queue: &str) -> Option<&mut V> {
+        let (parent, name) = split(queue);
+        let table = self.parents.get_mut(parent)?;
+        let slot = table.find(name, table.hash(name))?;
+        Some(&mut table.slots[slot].value)
+    }
+
+    /// The value of a queue, which is added if it is missing.
+    pub fn get_or_default(&mut self, queue: &str) -> &mut V {
+        let (parent, name) = split(queue);
+        if !self.parents.contains_key(parent) {
+            self.parents.insert(parent.into(), NameTable::default());
+        }
+        match self.parents.get_mut(parent) {
+            Some(table) => table.get_or_default(name),
+            None => unreachable!("the parent has just been added"),
+        }
+    }
+
+    /// Removes a queue and returns its value.
+    pub fn remove(&mut self, queue: &str) -> Option<V> {
+        let (parent, name) = split(queue);
+        let table = self.parents.get_mut(parent)?;
+        let removed = table.remove(name);
+        if table.index.is_empty() {
+            self.parents.remove(parent);
+        }
+        removed
+    }
+
+    /// Removes the light queue with this name, or all lite queues of the topic with this name.
+    /// Returns whether there was one.
+    pub fn remove_topic(&mut self, topic: &str) -> bool {
+        !topic.is_empty() && (self.parents.remove(topic).is_some() || self.remove(topic).is_some())
+    }
+
+    /// The parents that have entries, sorted.
+    pub fn parents(&self) -> impl Iterator<Item = &str> {
+        self.parents.keys().map(|parent| &**parent)
+    }
+
+    /// Calls `visit` with full name and value of at most `limit` queues of a parent. Begin with the
+    /// cursor 0; the result is the next one, or `None` at the end. The map may change between two
+    /// calls: a queue that is in it all the time is visited exactly once.
+    pub fn visit_page(
+        &self,
+        parent: &str,
+        cursor: usize,
+        limit: usize,
+        mut visit: impl FnMut(&str, &V),
+    ) -> Option<usize> {
+        let table = self.parents.get(parent)?;
+        let end = table.slots.len().min(cursor.saturating_add(limit));
+        let mut queue = match parent {
+            "" => String::new(),
+            _ => format!("{LITE_QUEUE_PREFIX}{parent}$"),
+        };
+        let prefix = queue.len();
+        for slot in table.slots.get(cursor..end)? {
+            if slot.name != 0 {
+                queue.truncate(prefix);
+                queue.push_str(slot.name(&table.names));
+                visit(&queue, &slot.value);
+            }
+        }
+        (end < table.slots.len()).then_some(end)
+    }
+
+    /// Calls `visit` with full name and value of every queue.
+    pub fn visit(&self, mut visit: impl FnMut(&str, &V)) {
+        for parent in self.parents() {
+            self.visit_page(parent, 0, usize::MAX, &mut visit);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_behaves_like_a_map_and_forgets_removed_names() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let (mut map, mut model) = (LightQueueMap::<u32>::default(), BTreeMap::new());
+        for step in 0..20_000 {
+            let prefix = ["%LMQ%", "%LMQ%$a$", "%LMQ%$b$c$", "%LMQ%$$"][rng.usize(..4)];
+            let name = format!("{prefix}queue-{}", rng.u32(..50));
+            assert_eq!(map.get(&name), model.get(&name));
+            if rng.bool() {
+                *map.get_or_default(&name) = step;
+                model.insert(name, step);
+            } else {
+                assert_eq!(map.remove(&name), model.remove(&name));
+            }
+        }
+        let bytes = map.parents.values().map(|table| table.names.len());
+        assert!(bytes.max() < Some(2 * MIN_GARBAGE_BYTES));
+        assert!(map.remove_topic("a") && !map.remove_topic("a") && !map.remove_topic(""));
+        model.retain(|name, _| !name.starts_with("%LMQ%$a$"));
+        let mut visited = Vec::new();
+        for parent in map.parents() {
+            let mut cursor = Some(0);
+            while let Some(at) = cursor {
+                cursor = map.visit_page(parent, at, 7, |name, value| {
+                    visited.push((name.to_owned(), *value));
+                });
+            }
+        }
+        visited.sort();
+        assert_eq!(map.len(), model.len());
+        assert_eq!(visited, Vec::from_iter(model));
+    }
+}

@@ -1,0 +1,194 @@
+//! What only light queues can do: they are counted, listed, and removed by a record of the log.
+
+use super::*;
+use crate::commit_log::lmq::{REMOVED_NAMES, STATE_TOPIC};
+use crate::consume_queue::light::{LightQueueInfo, PAGE_QUEUES};
+
+/// Light queues whose removal is in the log. Until [`MessageStore::finish_removal`], new messages
+/// continue with their old offsets.
+pub struct LightQueueRemoval {
+    /// Each with the offset at which it ended.
+    queues: Vec<(Arc<ConsumeQueue>, i64)>,
+    /// The queues are gone when the confirm offset has reached this position.
+    pub end: u64,
+}
+
+impl LightQueueRemoval {
+    /// The full names of the queues.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.queues.iter().map(|(queue, _)| queue.topic())
+    }
+}
+
+impl MessageStore {
+    /// Whether this name is that of a light queue here. Without [`StoreConfig::light_queues`], only
+    /// those of lite topics are.
+    pub fn is_light_queue(&self, topic: &str) -> bool {
+        self.queues.light.owns(topic)
+    }
+
+    /// A light queue by its full name; `None` if it has no message yet, or was removed. Does not
+    /// block.
+    pub fn light_queue(&self, queue: &str) -> Option<LightQueueInfo> {
+        let info = self.queues.light.info(queue);
+        info.filter(|info| info.max_offset > 0)
+    }
+
+    /// Number of light queues, including those of lite topics.
+    pub fn light_queue_count(&self) -> usize {
+        self.queues.light.count()
+    }
+
+    /// Number of lite topics of a parent topic.
+    pub fn lite_queue_count(&self, parent: &str) -> usize {
+        self.queues.light.count_of(parent)
+    }
+
+    /// The topics that have lite queues, and `""` if there are other light queues.
+    pub fn light_queue_parents(&self) -> Vec<String> {
+        self.queues.light.parents()
+    }
+
+    /// At most `limit` light queues of one of the [parents](Self::light_queue_parents), with their
+    /// full names and in no order. Begin with the cursor 0; the second result is the next one, or
+    /// `None` at the end. A page can be empty although more follow. Messages wait meanwhile, so
+    /// `limit` should not be more than a few thousand.
+    pub fn light_queue_page(
+        &self,
+        parent: &str,
+        cursor: usize,
+        limit: usize,
+    ) -> (Vec<(String, LightQueueInfo)>, Option<usize>) {
+        self.queues.light.page(parent, cursor, limit)
+    }
+
+    /// Appends a record that removes light queues when it becomes visible: here, on every copy of
+    /// the log, and in recovery. `queues` are their names and the offsets at which they end. The
+    /// names are added to the properties of `record`, which must belong to [`STATE_TOPIC`].
+    ///
+    /// # Errors
+    ///
+    /// As [`MessageStore::append_with`]. `Busy` if one of the queues has got another message.
+    pub fn append_removal(
+        &self,
+        record: PutMessage<'_>,
+        queues: &[(String, i64)],
+    ) -> Result<LightQueueRemoval, PutError> {
+        debug_assert_eq!(record.queue.topic(), STATE_TOPIC);
+        let names: Vec<&str> = queues.iter().map(|(name, _)| &**name).collect();
+        let property = format!("{REMOVED_NAMES}\u{1}{}\u{2}", names.join(","));
+        let properties = [property.as_bytes(), record.properties].concat();
+        let messages = [PutMessage {
+            properties: &properties,
+            ..record
+        }];
+        let queues: Vec<(Arc<ConsumeQueue>, i64)> = queues
+            .iter()
+            .map(|(name, end)| (self.queues.light.get(name), *end))
+            .collect();
+        self.check_writable(DiskReservePriority::FollowUp, || properties.len())?;
+        let mut encoded = SmallVec::new();
+        self.encode(&messages, usize::MAX, &mut encoded)?;
+        let handles = queues.iter().map(|(queue, _)| Arc::clone(queue));
+        encoded[0].light = Some(LmqDispatch::removal(&properties, handles));
+        let appended = self.append_encoded(&messages, &mut encoded, || {
+            if queues.iter().all(|(queue, end)| queue.end_offset() == *end) {
+                Ok(())
+            } else {
+                Err(PutError::Busy("a light queue has got another message"))
+            }
+        })?;
+        Ok(LightQueueRemoval {
+            queues,
+            end: appended.end,
+        })
+    }
+
+    /// Lets the offsets of removed queues begin at 0 again, unless a message has arrived meanwhile.
+    /// Call it when nothing refers to the old offsets any more.
+    pub fn finish_removal(&self, removal: &LightQueueRemoval) {
+        let _append = self.append.lock();
+        for (queue, end) in &removal.queues {
+            if queue.max_offset() == 0 && queue.end_offset() == *end {
+                self.queues.sync_next_offset(queue);
+            }
+        }
+    }
+
+    /// Removes the light queue with this name, or the lite queues of the topic with this name,
+    /// which was deleted at this position of the log. Queues that began later stay.
+    ///
+    /// # Errors
+    ///
+    /// If the index cannot be written.
+    pub fn delete_light_queues(&self, topic: &str, position: u64) -> Result<(), StoreError> {
+        let light = &self.queues.light;
+        let remove = |page: Vec<(String, LightQueueInfo)>| {
+            if page.is_empty() {
+                return Ok(());
+            }
+            self.change_light_queues(|| {
+                for (queue, _) in page.iter().filter(|(q, _)| !light.began_from(q, position)) {
+                    light.restart(queue, 0, 0);
+                }
+            })
+        };
+        remove(Vec::from_iter(
+            light.info(topic).map(|info| (topic.to_owned(), info)),
+        ))?;
+        let mut cursor = (!topic.is_empty()).then_some(0);
+        while let Some(at) = cursor {
+            let (page, next) = light.page(topic, at, PAGE_QUEUES);
+            remove(page)?;
+            cursor = next;
+        }
+        Ok(())
+    }
+
+    /// Makes a light queue without messages continue at `end`, where it ended in another store, or
+    /// removes it if `end` is 0. A store that began in the middle of the log cannot know queues
+    /// whose messages have all expired.
+    ///
+    /// # Errors
+    ///
+    /// If the index cannot be written.
+    pub fn set_light_queue_end(&self, queue: &str, end: i64) -> Result<(), StoreError> {
+        let light = &self.queues.light;
+        let is_outdated = || {
+            light.info(queue).map_or(end > 0, |info| {
+                let max = info.max_offset;
+                info.min_offset == info.end_offset && (max < end || end == 0 && max > 0)
+            })
+        };
+        if !is_outdated() {
+            return Ok(());
+        }
+        self.change_light_queues(|| {
+            if is_outdated() {
+                light.restart(queue, end, self.clock.now_ms());
+            }
+        })
+    }
+
+    /// Runs `change` while no record is appended or enters a queue.
+    fn change_light_queues(&self, change: impl FnOnce()) -> Result<(), StoreError> {
+        {
+            let (_writer, _append) = (self.writer.lock(), self.append.lock());
+            change();
+        }
+        // While we held the lock, other threads left their records for us to write.
+        self.drive();
+        recovery::ignore_disk_full(self.queues.light.write_if_large())
+    }
+
+    /// Writes each light queue as the files that Apache's broker reads. Call it last before
+    /// [`MessageStore::shutdown`]. The next start of this store deletes them again.
+    ///
+    /// # Errors
+    ///
+    /// If the index cannot be read or a file cannot be written.
+    pub fn export_light_queues(&self) -> Result<(), StoreError> {
+        self.drive();
+        self.queues.export_light_queues()
+    }
+}

@@ -1,0 +1,319 @@
+//! Light queues in their shared index, compared with a model of the log.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use fastrand::Rng;
+use store::{
+    AppendResult, BoundaryType, ConfirmOffsetMode, LightQueueRemoval, MessageStore, PutError,
+    PutMessage, STATE_TOPIC, StoreConfig, StoreStep, TagsCode,
+};
+
+use crate::common::*;
+use crate::power::{TornDisk, another_boot};
+
+const QUEUES: [&str; 5] = ["%LMQ%long", "%LMQ%b", "%LMQ%$t$a", "%LMQ%$t$b", "%LMQ%$u$a"];
+
+fn config(root: &Path) -> StoreConfig {
+    StoreConfig {
+        light_queues: true,
+        background_threads: false,
+        message_index_enable: false,
+        delete_commit_log_files_interval: Duration::ZERO,
+        ..small(root)
+    }
+}
+
+fn with_message<T>(
+    store: &MessageStore,
+    topic: &str,
+    properties: &str,
+    append: impl FnOnce(PutMessage<'_>) -> T,
+) -> T {
+    append(PutMessage {
+        queue: &store.queue(topic, 0).unwrap(),
+        flag: 0,
+        sys_flag: 0,
+        born_timestamp: 1,
+        born_host: host(),
+        store_host: host(),
+        reconsume_times: 0,
+        prepared_transaction_offset: 0,
+        body: b"body",
+        properties: properties.as_bytes(),
+        tags_code: TagsCode::Hash(0),
+        unique_key: "",
+        keys: "",
+    })
+}
+
+fn send(store: &MessageStore, queues: &[&str]) -> AppendResult {
+    let properties = format!("INNER_MULTI_DISPATCH\u{1}{}\u{2}", queues.join(","));
+    let appended = with_message(store, "t", &properties, |message| store.append(&[message]));
+    store.drive();
+    appended.unwrap()
+}
+
+fn remove(store: &MessageStore, queue: &str, end: i64) -> Result<LightQueueRemoval, PutError> {
+    let removal = with_message(store, STATE_TOPIC, "", |record| {
+        store.append_removal(record, &[(queue.to_owned(), end)])
+    });
+    store.drive();
+    removal
+}
+
+fn range(store: &MessageStore, queue: &str) -> (i64, i64) {
+    (store.min_offset(queue, 0), store.max_offset(queue, 0))
+}
+
+/// The positions in the log of a queue's records from `offset` on, as a consumer gets them.
+fn positions(store: &MessageStore, queue: &str, mut offset: i64) -> Vec<u64> {
+    let mut all = Vec::new();
+    while offset < store.max_offset(queue, 0) {
+        let (result, bytes, _) = get(store, &request(queue, 0, offset, 32));
+        all.extend(records(&bytes).iter().map(|r| i64_at(r, 28) as u64));
+        assert!(result.next_begin_offset > offset, "{result:?}");
+        offset = result.next_begin_offset;
+    }
+    all
+}
+
+fn delete_first_segment(store: &MessageStore) {
+    let name = format!("commitlog/{:020}", store.min_phy_offset());
+    if let Ok(file) = File::open(store.config().root.join(name)) {
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    store.step(StoreStep::Flush);
+    store.delete_expired_now();
+    store.step(StoreStep::Clean);
+}
+
+fn files_in(dir: &Path) -> Vec<std::path::PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    paths
+}
+
+struct LoggedRecord {
+    position: u64,
+    end: u64,
+    queues: Vec<&'static str>,
+    is_removal: bool,
+}
+
+fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
+    let mut model = BTreeMap::<&str, Vec<u64>>::new();
+    for record in log {
+        for queue in &record.queues {
+            if record.is_removal {
+                model.remove(queue);
+            } else {
+                model.entry(queue).or_default().push(record.position);
+            }
+        }
+    }
+    for queue in QUEUES {
+        let all = model.get(queue).map_or(&[][..], Vec::as_slice);
+        let min = all.partition_point(|at| *at < store.min_phy_offset());
+        assert_eq!(
+            range(store, queue),
+            (min as i64, all.len() as i64),
+            "{queue}"
+        );
+        let from = rng.usize(min..=all.len());
+        assert_eq!(positions(store, queue, from as i64), all[from..], "{queue}");
+    }
+    assert_eq!(store.light_queue_count(), model.len());
+    let of_t = model.keys().filter(|q| q.starts_with("%LMQ%$t$")).count();
+    assert_eq!(store.lite_queue_count("t"), of_t);
+    assert_eq!(store.light_queue_page("t", 0, 9).0.len(), of_t);
+}
+
+/// With retention, the index is the only place that knows where some queues end. So a history
+/// either has retention, or damages the index.
+fn run_history(seed: u64) {
+    let (dir, rng) = (tempfile::tempdir().unwrap(), &mut Rng::with_seed(seed));
+    let (disk, index) = (
+        Arc::new(TornDisk::default()),
+        dir.path().join("lightqueues"),
+    );
+    let open = || try_open(config(dir.path()), TestClock::at(1 << 40), disk.clone()).unwrap();
+    let (mut store, mut log) = (open(), Vec::<LoggedRecord>::new());
+    for _ in 0..60 {
+        let queue = QUEUES[rng.usize(1..QUEUES.len())];
+        match rng.u8(..16) {
+            0..=5 => {
+                for _ in 0..rng.usize(..60) {
+                    let queues = [QUEUES[0], queue][..rng.usize(1..=2)].to_vec();
+                    let appended = send(&store, &queues);
+                    log.push(LoggedRecord {
+                        position: appended.phy_offset,
+                        end: appended.end,
+                        queues,
+                        is_removal: false,
+                    });
+                }
+            }
+            6 => {
+                let removal = remove(&store, queue, store.max_offset(queue, 0)).unwrap();
+                store.finish_removal(&removal);
+                log.push(LoggedRecord {
+                    position: removal.end - 1,
+                    end: removal.end,
+                    queues: vec![queue],
+                    is_removal: true,
+                });
+            }
+            7 => store.step(StoreStep::Dispatch),
+            8 => {
+                store.step(StoreStep::Flush);
+                store.step(StoreStep::SyncQueues);
+            }
+            9 if !log.is_empty() => {
+                let end = log[rng.usize(log.len().saturating_sub(90)..log.len())].end;
+                if end > store.min_phy_offset() {
+                    store.truncate_to(end).unwrap();
+                }
+            }
+            10 | 11 if seed.is_multiple_of(2) => delete_first_segment(&store),
+            10 | 11 => {
+                store.shutdown();
+                crash(store);
+                match files_in(&index).pop().filter(|_| rng.bool()) {
+                    Some(last) => {
+                        let file = File::options().write(true).open(last).unwrap();
+                        let length = rng.u64(..=file.metadata().unwrap().len());
+                        file.set_len(length).unwrap();
+                    }
+                    None if index.exists() => fs::remove_dir_all(&index).unwrap(),
+                    None => {}
+                }
+                store = open();
+            }
+            step => {
+                if step == 12 {
+                    store.shutdown();
+                }
+                crash(store);
+                if step == 13 {
+                    disk.power_cut();
+                    another_boot(dir.path());
+                }
+                store = open();
+            }
+        }
+        log.retain(|record| record.end <= store.confirm_offset());
+        check(&store, &log, rng);
+    }
+    assert!(!dir.path().join("consumequeue").join(QUEUES[0]).exists());
+}
+
+#[test]
+fn light_queues_follow_the_log_through_crashes_cuts_retention_and_damage() {
+    let seeds = std::env::var("LIGHT_SEEDS").map_or(6, |n| n.parse().unwrap());
+    for seed in 0..seeds {
+        println!("seed {seed}");
+        run_history(seed);
+    }
+}
+
+#[test]
+fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), TestClock::at(0));
+    let mut config = config(dir.path());
+    config.segment_size = 1 << 20;
+    let store = open_at(config.clone(), clock.clone());
+    let mut sent = Vec::new();
+    for n in 0..4200 {
+        clock.set(1000 + n);
+        sent.push(send(&store, &[QUEUES[0], &format!("%LMQ%$t${n}")]).phy_offset);
+    }
+    store.shutdown();
+    let store = open_at(config, clock);
+    assert_eq!(store.stats().recovered_records, 0);
+    assert_eq!(
+        (store.lite_queue_count("t"), store.queues().len()),
+        (4200, 1)
+    );
+    assert_eq!(files_in(&dir.path().join("lightqueues")).len(), 1);
+    for offset in [0, 14, 15, 16, 255, 256, 1234, 4094, 4095, 4096, 4199] {
+        let units = store.query_consume_queue(QUEUES[0], 0, offset, 1);
+        assert_eq!(units[0].0 as u64, sent[offset as usize]);
+        let found = store.offset_by_time(QUEUES[0], 0, 1000 + offset, BoundaryType::Lower);
+        assert_eq!(found, offset);
+        let lite = store.light_queue(&format!("%LMQ%$t${offset}")).unwrap();
+        assert_eq!(lite.last_store_timestamp, 1000 + offset);
+    }
+    // A handle that is in use survives thousands of others.
+    let held = store.queue("%LMQ%waiting", 0).unwrap();
+    for n in 0..4200 {
+        assert_eq!(positions(&store, &format!("%LMQ%$t${n}"), 0), [sent[n]]);
+    }
+    send(&store, &["%LMQ%waiting"]);
+    assert_eq!(held.max_offset(), 1);
+    store.delete_topic("t").unwrap();
+    assert_eq!(store.light_queue_count(), 2);
+}
+
+#[test]
+fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, queue) = (open(config(dir.path())), QUEUES[2]);
+    send(&store, &[queue]);
+    send(&store, &[queue]);
+    assert!(matches!(remove(&store, queue, 1), Err(PutError::Busy(_))));
+    store.set_confirm(ConfirmOffsetMode::External);
+    let removal = remove(&store, queue, 2).unwrap();
+    let late = send(&store, &[queue]);
+    assert_eq!(range(&store, queue), (0, 2));
+    store.advance_confirm(removal.end);
+    assert_eq!(store.light_queue(queue), None);
+    store.finish_removal(&removal);
+    store.advance_confirm(late.end);
+    assert_eq!(range(&store, queue), (2, 3));
+    assert_eq!(positions(&store, queue, 2), [late.phy_offset]);
+
+    // A copy of the log says the same.
+    let other = tempfile::tempdir().unwrap();
+    let (copy, mut bytes) = (open(config(other.path())), Vec::new());
+    store.read_range(0, usize::MAX, &mut bytes).unwrap();
+    copy.append_raw(0, &bytes).unwrap();
+    copy.drive();
+    assert_eq!(copy.light_queue(queue), store.light_queue(queue));
+}
+
+#[test]
+fn queues_are_exported_as_files_and_taken_over_from_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(config(dir.path()));
+    let (expired, long) = (QUEUES[1], QUEUES[0]);
+    send(&store, &[expired]);
+    send(&store, &[expired]);
+    for _ in 0..300 {
+        send(&store, &[long]);
+    }
+    delete_first_segment(&store);
+    let (ranges, min) = ([(2, 2), range(&store, long)], store.min_offset(long, 0));
+    let expected = positions(&store, long, min);
+    assert!(min > 0);
+    store.export_light_queues().unwrap();
+    store.shutdown();
+    fs::remove_dir_all(dir.path().join("lightqueues")).unwrap();
+    fs::remove_file(dir.path().join("offsets")).unwrap();
+    for light_queues in [false, true, true] {
+        // Without the setting, they are topics with ordinary files.
+        let store = open(StoreConfig {
+            light_queues,
+            ..config(dir.path())
+        });
+        assert_eq!([expired, long].map(|queue| range(&store, queue)), ranges);
+        assert_eq!(positions(&store, long, min), expected);
+        let has_files = dir.path().join("consumequeue").join(long).exists();
+        assert_eq!(has_files, !light_queues);
+        store.shutdown();
+    }
+}
