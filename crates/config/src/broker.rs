@@ -190,8 +190,8 @@ keys! {
     Dynamic "enablePropertyFilter" enable_property_filter: bool = true, "consumers may filter by SQL92 expressions; false, upstream's default, refuses them";
     AtStart "enableLmq" enable_lmq: bool = false, "serve light queues (`%LMQ%…`), which rocketmq-mqtt needs; set enableMultiDispatch, too, and both on every broker of the group";
     AtStart "enableMultiDispatch" enable_multi_dispatch: bool = false, "put messages into the light queues that they name; see enableLmq";
-    AtStart "maxLmqConsumeQueueNum" max_lmq_consume_queue_num: i32 = 20_000 => 0..=MAX_I32, "most light queues; a message that names a further one is refused";
-    AtStart "enableLmqQuota" enable_lmq_quota: bool = false, "maxLmqConsumeQueueNum also limits lite topics";
+    AtStart "maxLmqConsumeQueueNum" max_lmq_consume_queue_num: i32 = 20_000 => 0..=MAX_I32, "with enableLmqQuota: most light queues and lite topics; a message that names a further one is refused";
+    AtStart "enableLmqQuota" enable_lmq_quota: bool = false, "enforce maxLmqConsumeQueueNum";
     Dynamic "exportLightQueues" export_light_queues: bool = false, "write light queues and all their offsets in Apache's format when the broker stops, for a move back (RocketCluster's own key)";
     Dynamic "maxLiteTopicSize" max_lite_topic_size: i32 = 64 => 1..=120, "longest name of a lite topic in bytes";
     Dynamic "maxLiteSubscriptionCount" max_lite_subscription_count: i64 = 100_000 => 0..=MAX_I32, "most subscriptions to lite topics, of all clients together";

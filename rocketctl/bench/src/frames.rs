@@ -19,11 +19,12 @@ pub(crate) struct BenchRequestTemplate {
     born_at: Option<usize>,
     /// Position of the queue id, if it changes with each message, and the number of queues.
     queues: Option<(usize, u32)>,
-    /// Position of the last digits of the message's number, if a property has them.
-    number_at: Option<usize>,
+    /// Position and count of the last digits of the message's number, if a property has them.
+    number_at: Option<(usize, usize)>,
 }
 
-/// Stands for the last three digits of a message's number in its properties.
+/// Stands for the last three digits of a message's number in its properties. Each further `#` is one
+/// more digit.
 pub const NUMBER: &str = "###";
 
 /// Digits of a changing queue id. Leading zeros are valid for Java.
@@ -103,7 +104,10 @@ impl BenchRequestTemplate {
     pub(crate) fn with_properties(self, more: &str, body: &[u8]) -> Self {
         let escaped = more.replace('\u{1}', r"\u0001").replace('\u{2}', r"\u0002");
         let longer = escaped.len();
-        let number_at = escaped.find(NUMBER);
+        let number_at = escaped.find(NUMBER).map(|at| {
+            let digits = escaped[at..].bytes().take_while(|b| *b == b'#');
+            (at, digits.count())
+        });
         let header = self.header();
         let Some(at) = header.find("TAGS") else {
             return self;
@@ -113,7 +117,7 @@ impl BenchRequestTemplate {
             bytes: frame(header, body).0,
             // The new properties are behind the time and the queue, and before the counter.
             counter_at: self.counter_at.map(|at| at + longer),
-            number_at: number_at.map(|n| 8 + at + n),
+            number_at: number_at.map(|(n, digits)| (8 + at + n, digits)),
             ..self
         }
     }
@@ -223,8 +227,8 @@ impl BenchRequestTemplate {
             let queue = counter % u64::from(queues);
             decimal(&mut self.bytes[at..at + QUEUE_DIGITS], queue);
         }
-        if let Some(at) = self.number_at {
-            decimal(&mut self.bytes[at..at + NUMBER.len()], counter);
+        if let Some((at, digits)) = self.number_at {
+            decimal(&mut self.bytes[at..at + digits], counter);
         }
         if let Some(at) = self.offset_at {
             decimal(&mut self.bytes[at..at + 12], offset);

@@ -202,7 +202,10 @@ impl MessageStore {
                 .map_err(|e| StoreError::io("read the queues in", &self.config.root, e))?;
             if units.is_empty() {
                 // Its file is missing.
-                next = self.queues.next_file_offset(queue, next).min(queue.max_offset());
+                next = self
+                    .queues
+                    .next_file_offset(queue, next)
+                    .min(queue.max_offset());
                 continue;
             }
             let mut rest = units.as_slice();

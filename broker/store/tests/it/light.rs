@@ -250,8 +250,8 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
     }
     // A handle that is in use survives thousands of others.
     let held = store.queue("%LMQ%waiting", 0).unwrap();
-    for n in 0..4200 {
-        assert_eq!(positions(&store, &format!("%LMQ%$t${n}"), 0), [sent[n]]);
+    for (n, position) in sent.iter().enumerate() {
+        assert_eq!(positions(&store, &format!("%LMQ%$t${n}"), 0), [*position]);
     }
     send(&store, &["%LMQ%waiting"]);
     assert_eq!(held.max_offset(), 1);

@@ -16,7 +16,7 @@ use clap::{Args, ValueEnum};
 use super::cost::{self, BenchCostCheckArgs};
 use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
 use super::summary::{BenchScenarioResult, SavedBenchResults, ThroughputRatio};
-use super::{failover, scenarios};
+use super::{failover, lite, scenarios};
 
 #[derive(Args, Debug)]
 pub(crate) struct BenchCompareArgs {
@@ -108,6 +108,12 @@ pub(super) enum BenchScenario {
     Pop,
     /// A million popped messages that are not acknowledged; an idle broker with a port for gRPC.
     Leases,
+    /// A million lite topics: memory, files, and the time from kill -9 to the next registration.
+    LiteTopics,
+    /// 100,000 lite topics with 1,000 consumers: memory and CPU, compared with Apache 5.5.0.
+    LiteConsumers,
+    /// Sends to 100,000 lite topics, compared with our ordinary sends.
+    LiteSends,
     /// How much slower sends get while a consumer reads a backlog from its beginning.
     Backlog,
     /// Latency of sends under ASYNC_FLUSH while every fdatasync takes 200 ms (strace).
@@ -134,7 +140,7 @@ pub(super) enum BenchScenario {
     All,
 }
 
-const ALL: [BenchScenario; 29] = [
+const ALL: [BenchScenario; 32] = [
     BenchScenario::Send,
     BenchScenario::Open,
     BenchScenario::Transactions,
@@ -145,6 +151,9 @@ const ALL: [BenchScenario; 29] = [
     BenchScenario::Grpc,
     BenchScenario::Pop,
     BenchScenario::Leases,
+    BenchScenario::LiteTopics,
+    BenchScenario::LiteConsumers,
+    BenchScenario::LiteSends,
     BenchScenario::Memory,
     BenchScenario::Signed,
     BenchScenario::Tls,
@@ -459,6 +468,9 @@ impl BenchContext<'_> {
             BenchScenario::Grpc => scenarios::grpc(self),
             BenchScenario::Pop => scenarios::pop(self),
             BenchScenario::Leases => scenarios::leases(self),
+            BenchScenario::LiteTopics => lite::many(self),
+            BenchScenario::LiteConsumers => lite::consumers(self),
+            BenchScenario::LiteSends => lite::send(self),
             BenchScenario::Memory => scenarios::memory(self),
             BenchScenario::Signed => scenarios::signed(self),
             BenchScenario::Tls => scenarios::tls(self),

@@ -87,6 +87,8 @@ pub(super) enum BenchDeploymentMode {
     /// One broker with a certificate. Upstream encrypts with OpenSSL, which is faster than Java's
     /// own TLS.
     Tls,
+    /// One broker. Upstream is version 5.5.0, the first with lite topics.
+    Lite,
     /// So many masters with names of their own (ours only).
     Masters(usize),
     /// A master with one slave. With `sync`, sends wait for the slave.
@@ -105,7 +107,7 @@ pub(super) enum BenchDeploymentMode {
 impl BenchDeploymentMode {
     fn brokers(self) -> usize {
         match self {
-            Self::Alone | Self::Grpc | Self::Tls => 1,
+            Self::Alone | Self::Grpc | Self::Tls | Self::Lite => 1,
             Self::Masters(brokers) => brokers,
             Self::Slave { .. } | Self::Controller { .. } => 2,
             Self::Dledger => MEMBERS,
@@ -538,7 +540,11 @@ pub(super) fn start_under(
         BrokerImplementation::Original if mode == BenchDeploymentMode::Grpc => {
             upstream_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
         }
-        BrokerImplementation::Original if mode.has_controller() => controller_jars(cache)?,
+        BrokerImplementation::Original
+            if mode.has_controller() || mode == BenchDeploymentMode::Lite =>
+        {
+            controller_jars(cache)?
+        }
         BrokerImplementation::Original => {
             upstream_jars(&cache.join(format!("original-{VERSION}")), POM)?
         }
