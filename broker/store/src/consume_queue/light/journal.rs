@@ -90,6 +90,16 @@ impl LightQueueJournal {
         !self.files.read().is_empty()
     }
 
+    /// An empty file beside the directory, which shows that there has been a journal.
+    fn marker(&self) -> PathBuf {
+        self.dir.with_extension("used")
+    }
+
+    /// Whether somebody has deleted all files.
+    pub(super) fn is_lost(&self) -> bool {
+        !self.has_files() && self.marker().exists()
+    }
+
     pub(super) fn start(&self) -> u64 {
         self.files.read().keys().next().map_or(0, |base| *base)
     }
@@ -168,6 +178,7 @@ impl LightQueueJournal {
         {
             return Ok((*base, Arc::clone(file)));
         }
+        File::create(self.marker())?;
         fs::create_dir_all(&self.dir)?;
         let file = OpenOptions::new()
             .read(true)
@@ -246,6 +257,9 @@ impl LightQueueJournal {
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         let mut progress = self.progress.lock();
         remove_directory(&self.dir)?;
+        if self.marker().exists() {
+            fs::remove_file(self.marker()).map_err(self.error("remove"))?;
+        }
         self.files.write().clear();
         *self.tail.lock() = JournalTail::default();
         *progress = JournalProgress::default();

@@ -48,7 +48,9 @@ impl LightQueueIndex {
         let saved = self.read_table(&mut heads);
         let saved = saved.map_err(self.journal.error("read"))?;
         let mut end = None;
-        if let Some(saved) = saved.filter(|saved| self.journal.start() <= saved.expired) {
+        let saved =
+            saved.filter(|saved| self.journal.start() <= saved.expired && !self.journal.is_lost());
+        if let Some(saved) = saved {
             let valid = self.scan_journal(saved.from, |position, entry| {
                 heads.apply(position, entry);
                 true
@@ -58,7 +60,9 @@ impl LightQueueIndex {
                 .then_some(valid);
         }
         let (Some(saved), Some(end)) = (saved, end) else {
-            tracing::warn!("the index of the light queues is damaged, rebuilding it from the log");
+            tracing::warn!(
+                "the index of the light queues is damaged or missing, rebuilding it from the log"
+            );
             self.clear()?;
             // An index without files would pass for that of a store without light queues.
             self.journal.append(&JournalEntry {
