@@ -354,8 +354,10 @@ impl BrokerState {
         topic: &str,
         entry_end: Option<u64>,
     ) -> Result<(), store::StoreError> {
-        self.leases
-            .remove_queues(|group, popped, id| id.source.topic(group, popped) == topic);
+        self.leases.remove_queues(|group, popped, id| {
+            let parent = store::split_lite_queue(popped).map(|(parent, _)| parent);
+            parent == Some(topic) || id.source.topic(group, popped) == topic
+        });
         let deleted = self.state_log.delete_topic(topic, entry_end);
         // Apache's broker would skip messages of a new topic with the old offsets.
         self.metadata.offsets.persist(&self.metadata.saver);

@@ -400,8 +400,7 @@ pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), Put
             &PopLeaseChange::CLEARED,
         );
         let (offsets, source) = (&broker.metadata.offsets, PopTopicKind::Topic);
-        let topics = offsets.topics_of_group(deleted).into_iter();
-        for topic in topics.chain(offsets.lite_queues_of_group(deleted)) {
+        for topic in offsets.topics_of_group(deleted) {
             for id in offsets.offsets(deleted, &topic).unwrap_or_default().keys() {
                 let queue = PopQueueId { source, id: *id };
                 writer.push(deleted, &topic, queue, &PopLeaseChange::CLEARED);

@@ -57,9 +57,14 @@ impl LiteTopicExpiry {
         // A queue that has got a message since goes on with its old offsets.
         let gone: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
         let set: HashSet<&str> = gone.iter().copied().collect();
-        // First, because leases commit offsets.
-        (broker.leases).remove_queues(|_, queue, _| set.contains(queue));
-        broker.state_log.finish_removals(&self.removals, &gone)?;
+        // Leases commit offsets, and a pop in between makes leases from an offset.
+        let remove_leases = || (broker.leases).remove_queues(|_, queue, _| set.contains(queue));
+        remove_leases();
+        broker.state_log.forget_lite_queues(&gone)?;
+        remove_leases();
+        for removal in &self.removals {
+            store.finish_removal(removal);
+        }
         tracing::debug!(count = gone.len(), "lite topics have expired");
         self.removals.clear();
         Ok(())

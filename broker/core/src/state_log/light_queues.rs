@@ -66,7 +66,7 @@ impl StateLog {
 
     /// Appends the removal of the first of these lite queues: as many as fit into one record. Each
     /// comes with the offset at which it ends. When the record is confirmed, call
-    /// [`Self::finish_removals`].
+    /// [`Self::forget_lite_queues`].
     ///
     /// # Errors
     ///
@@ -90,18 +90,13 @@ impl StateLog {
         removal
     }
 
-    /// Removes the consumer offsets of removed queues, and then lets their offsets begin at 0
-    /// again. So no prefix of the log has a new message and an old offset. `gone` are those of the
-    /// queues that have not got another message.
+    /// Removes the consumer offsets of removed queues, and logs that. Only afterwards may their
+    /// offsets begin at 0 again, so that no prefix of the log has a new message and an old offset.
     ///
     /// # Errors
     ///
     /// As [`Self::flush`]. Call it again later.
-    pub fn finish_removals(
-        &self,
-        removals: &[LightQueueRemoval],
-        gone: &[&str],
-    ) -> Result<(), PutError> {
+    pub fn forget_lite_queues(&self, gone: &[&str]) -> Result<(), PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
         self.offsets.remove_lite_queues(gone);
@@ -113,10 +108,6 @@ impl StateLog {
                 let ends = queues.iter().map(|queue| ((*queue).to_owned(), 0));
                 rows(None, parent_of(queues[0]), ends.collect())
             });
-        self.write_rows(&mut inner, ends.collect())?;
-        for removal in removals {
-            self.store.finish_removal(removal);
-        }
-        Ok(())
+        self.write_rows(&mut inner, ends.collect()).map(drop)
     }
 }

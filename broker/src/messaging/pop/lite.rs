@@ -28,6 +28,8 @@ use crate::messaging::{leases, pull};
 const QUEUE: PopQueueId = PopQueueId::LITE;
 /// Most lite topics that one attempt looks at, so that it does not keep its thread for long.
 const MAX_EXAMINED: usize = 256;
+/// Lite topics that a scan copies from the store at once.
+const SCAN_PAGE: usize = 1024;
 
 /// The client of a pop from lite topics.
 pub(crate) struct LiteConsumer {
@@ -129,15 +131,16 @@ fn scan(broker: &BrokerState, LiteClientKey { parent, group, .. }: LiteClientKey
     if !broker.lite.begin_scan(parent, group) {
         return;
     }
-    let prefix = lite::queue_name(parent, "");
-    for queue in broker
-        .store
-        .topics_except(|name| !name.starts_with(&prefix))
-    {
-        let committed = broker.metadata.offsets.query(group, &queue, 0);
-        if committed.unwrap_or(0) < broker.store.max_offset(&queue, 0) {
-            broker.wake_consumers(&queue, group);
+    let mut cursor = Some(0);
+    while let Some(at) = cursor {
+        let (page, next) = broker.store.light_queue_page(parent, at, SCAN_PAGE);
+        for (queue, info) in page {
+            let committed = broker.metadata.offsets.query(group, &queue, 0);
+            if committed.unwrap_or(0) < info.max_offset {
+                broker.wake_consumers(&queue, group);
+            }
         }
+        cursor = next;
     }
 }
 

@@ -612,28 +612,19 @@ impl ConsumerOffsetManager {
 
     /// Topics for which the group has committed offsets, without lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
-        self.topics_of(group, false).into_iter().collect()
-    }
-
-    /// The lite queues on which the group has an offset. There may be millions.
-    pub fn lite_queues_of_group(&self, group: &str) -> Vec<String> {
-        self.topics_of(group, true)
-    }
-
-    fn topics_of(&self, group: &str, lite: bool) -> Vec<String> {
         let groups = self.groups.read();
-        let mut topics: Vec<String> = groups
+        let mut topics: BTreeSet<String> = groups
             .get(group)
             .into_iter()
             .flatten()
-            .filter(|(topic, _)| store::split_lite_queue(topic).is_some() == lite)
+            .filter(|(topic, _)| store::split_lite_queue(topic).is_none())
             .filter(|(_, cell)| !cell.offsets.lock().committed.is_empty())
             .map(|(topic, _)| topic.to_string())
             .collect();
         if let Some(idle) = self.idle.read().get(group) {
-            for parent in idle.parents().filter(|parent| parent.is_empty() != lite) {
-                idle.visit_page(parent, 0, usize::MAX, |queue, _| topics.push(queue.into()));
-            }
+            idle.visit_page("", 0, usize::MAX, |queue, _| {
+                topics.insert(queue.to_owned());
+            });
         }
         topics
     }
