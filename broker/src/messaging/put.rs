@@ -795,12 +795,10 @@ impl<'a> MessageAppender<'a> {
             PutError::MessageTooLarge { .. }
             | PutError::TopicTooLong(_)
             | PutError::PropertiesTooLong(_) => self.illegal(),
-            PutError::TooManyLightQueues(_) if self.config.enable_lmq_quota => {
+            PutError::TooManyLightQueues(_) => {
                 RequestError::new(response_code::LMQ_QUOTA_EXCEEDED, error.to_string())
             }
-            PutError::TooManyLightQueues(_) | PutError::WrongPosition { .. } => {
-                RequestError::system_error(error.to_string())
-            }
+            PutError::WrongPosition { .. } => RequestError::system_error(error.to_string()),
         }
     }
 }

@@ -14,6 +14,7 @@ use protocol::request_code as code;
 use crate::ha::support::{SEGMENT, level, points_at, slave};
 
 fn of_group(config: &mut BrokerConfig) {
+    config.broker_cluster_name = "test".to_owned();
     config.broker_name = "g".to_owned();
     config.mapped_file_size_commit_log = SEGMENT;
     config.lite_ttl_check_interval = 1;

@@ -177,7 +177,8 @@ async fn a_message_that_names_too_many_new_queues_is_refused() {
     fill(&rig.admin, 4).await;
     let further = send_request("T", 0, 1, &named(&[ODD, "%LMQ%third"]), b"x");
     let response = rig.admin.send(further).await;
-    assert_eq!(response.code, 1, "{:?}", response.remark);
+    let exceeded = protocol::response_code::LMQ_QUOTA_EXCEEDED;
+    assert_eq!(response.code, exceeded, "{:?}", response.remark);
     assert_eq!(rig.broker.state.store.max_offset("T", 0), 4);
     assert_ne!(rig.admin.pull("G", "%LMQ%third", 0, 0).await.code, 0);
     fill(&rig.admin, 2).await;

@@ -236,6 +236,11 @@ impl LightQueueIndex {
             }
             self.journal.cut(end)?;
             self.append_progress(order);
+            // Without this entry, the journal may seem to end before the start of the log.
+            match self.journal.write() {
+                Err(error) if error.is_disk_full() => {}
+                written => written.and_then(|()| self.journal.sync())?,
+            }
         }
         self.sync_next_offsets();
         Ok(())
