@@ -1,4 +1,4 @@
-//! The index that all light queues share (`docs/adr/0013-light-queue-index.md`).
+//! The index that all light queues share (`docs/adr/0014-light-queue-index.md`).
 //!
 //! The units of all queues are entries of one [journal], in the order of the log. The units of one
 //! queue form a skip list that points backwards, and only its head is in memory. From time to time
