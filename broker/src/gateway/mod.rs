@@ -471,7 +471,7 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn query_assignment(
         &self,
-        _: GrpcCaller,
+        from: GrpcCaller,
         request: QueryAssignmentRequest,
     ) -> QueryAssignmentResponse {
         let found = async {
@@ -488,7 +488,7 @@ impl grpc::MessagingService for GrpcGateway {
                 return Err(Status::new(code::FORBIDDEN, "no queue can be read"));
             }
             let assignment = |queue| Assignment {
-                message_queue: Some(queue),
+                message_queue: Some(route::named_for(from.call.language(), queue)),
             };
             Ok(QueryAssignmentResponse {
                 assignments: assigned.into_iter().map(assignment).collect(),

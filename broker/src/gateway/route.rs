@@ -204,6 +204,19 @@ pub(super) fn assigned(queues: Vec<MessageQueue>, is_ordered: bool) -> Vec<Messa
     assigned
 }
 
+/// An assigned queue for a client of this language. Node's, which calls itself `HTTP`, keeps the
+/// first address of a queue until its id or broker name changes, and would never follow a new
+/// master. So its names contain the address.
+pub(super) fn named_for(language: &str, mut queue: MessageQueue) -> MessageQueue {
+    if matches!(language, "HTTP" | "NODE_JS")
+        && let Some(broker) = &mut queue.broker
+        && let Some(address) = broker.endpoints.as_ref().and_then(|e| e.addresses.first())
+    {
+        broker.name = format!("{}@{}:{}", broker.name, address.host, address.port);
+    }
+    queue
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -47,7 +47,9 @@ def client(is_consumer):
 
 def do(command, name, body=None):
     if command == "subscribe":
-        return client(True).subscribe_lite(name)
+        client(True).subscribe_lite(name)
+        # Version 5.1.2 has sent the single characters of the name. Without this, the name would follow within 30 s.
+        return client(True).subscribe_lite_all()
     message = Message()
     message.topic, message.body = TOPIC, body.encode()
     setattr(message, "message_group" if command == "fifo" else "lite_topic", name)
