@@ -62,6 +62,12 @@ spec:
                 - Mixed
                 - null
                 type: string
+              orderPlacement:
+                description: Among which queues a message group gets its own.
+                enum:
+                - Cluster
+                - Broker
+                type: string
               permission:
                 description: "What clients may do. Default: ReadWrite for a new topic."
                 enum:
