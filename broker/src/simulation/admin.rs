@@ -5,8 +5,10 @@ use protocol::{RemotingCommand, request_code, response_code};
 
 use super::checks::log_from;
 use super::history::History;
+use super::lite::attributes_of;
 use super::model::{
-    COMPACTED_TOPIC, Event, GROUPS, MAX_QUEUES, MAX_RETRIES, Name, QueueKey, Setting, TOPICS, USER,
+    COMPACTED_TOPIC, Event, GROUPS, LITE_PARENT, MAX_QUEUES, MAX_RETRIES, Name, QueueKey, Setting,
+    TOPICS, USER,
 };
 use super::process::BackgroundStep;
 use super::producers::ignore_response;
@@ -25,11 +27,10 @@ impl History {
     /// Creates the topics and groups that are missing or may differ.
     pub(super) fn create_missing(&mut self) {
         for (topic, queues) in self.topics.clone() {
-            let is_compacted = topic == COMPACTED_TOPIC;
-            let attributes = if is_compacted {
-                "+cleanup.policy=COMPACTION"
-            } else {
-                ""
+            let attributes = match topic {
+                COMPACTED_TOPIC => "+cleanup.policy=COMPACTION",
+                LITE_PARENT => "+message.type=LITE",
+                _ => "",
             };
             let request = || {
                 RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
@@ -44,9 +45,12 @@ impl History {
                 request,
             );
         }
-        for group in GROUPS {
+        for group in GROUPS.into_iter().chain(self.lite_groups()) {
             let request = || {
-                let body = format!(r#"{{"groupName":"{group}","retryMaxTimes":{MAX_RETRIES}}}"#);
+                let attributes = attributes_of(group);
+                let body = format!(
+                    r#"{{"groupName":"{group}","retryMaxTimes":{MAX_RETRIES},"attributes":{attributes}}}"#
+                );
                 RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
                     .with_body(body)
             };
@@ -104,7 +108,7 @@ impl History {
         self.create_missing();
     }
 
-    fn delete_group(&mut self, group: Name) {
+    pub(super) fn delete_group(&mut self, group: Name) {
         self.popped.retain(|message| message.group != group);
         self.administer_leases(delete_group_request(group), Event::GroupDeleted(group));
     }

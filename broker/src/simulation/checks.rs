@@ -6,9 +6,10 @@ use protocol::message::MessageRecordView;
 use store::{MessageStore, StoreStep};
 
 use super::history::History;
+use super::lite::{is_subscribed, subscriptions};
 use super::model::{
-    COMPACTED_TOPIC, Event, GROUPS, MAX_QUEUES, Name, ORDERED_GROUP, POP_GROUP, PULL_GROUP,
-    PULLED_QUEUES, QueueEntry, QueueKey, Setting, TOPICS, USER, all_queues, key_of,
+    COMPACTED_TOPIC, Event, GROUPS, LITE_QUEUES, MAX_QUEUES, Name, ORDERED_GROUP, POP_GROUP,
+    PULL_GROUP, PULLED_QUEUES, QueueEntry, QueueKey, Setting, TOPICS, USER, all_queues, key_of,
 };
 use super::process::{BackgroundStep, SEGMENT_BYTES};
 use super::producers::{LONG_DELAY_MS, number_of};
@@ -77,6 +78,7 @@ impl History {
         let settings = (self.topics.keys().copied().map(Setting::QueuesOfTopic))
             .chain(GROUPS.map(Setting::RetriesOfGroup))
             .chain(modes.into_iter().flatten())
+            .chain(subscriptions())
             // A slave takes the users from the log when it becomes master.
             .chain(
                 broker
@@ -174,6 +176,7 @@ impl History {
             for (group, topic) in popping_groups() {
                 while self.first_unpopped(group, topic).is_some() && self.consume(group, topic) {}
             }
+            self.consume_lite_topics();
             if self.first_unfinished(due_until).is_none() {
                 return;
             }
@@ -205,7 +208,11 @@ impl History {
                 return Some(format!("{number} never enters {topic}: {delivery:?}"));
             }
         }
-        popping_groups().find_map(|(group, topic)| {
+        let lite = self
+            .lite_groups()
+            .into_iter()
+            .flat_map(|group| LITE_QUEUES.map(|queue| (group, queue)));
+        popping_groups().chain(lite).find_map(|(group, topic)| {
             let entry = self.first_unpopped(group, topic)?;
             Some(format!("{group} never gets {entry:?} of {topic}"))
         })
@@ -266,6 +273,7 @@ impl History {
                 for (group, topic) in popping_groups() {
                     while self.consume(group, topic) {}
                 }
+                self.consume_lite_topics();
             }
             let is_quiet = self.log_end() == begin;
             quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
@@ -278,6 +286,14 @@ impl History {
         assert_eq!(master.half_messages.count(half_messages), 0, "open");
         assert_eq!(master.timers.undelivered(), Some(0), "timer messages");
         assert!(!self.has_leases(), "leases are left");
+        let in_memory = master.leases.all();
+        let is_idle = in_memory
+            .iter()
+            .all(|leases| !LITE_QUEUES.contains(&&*leases.topic));
+        assert!(
+            is_idle,
+            "an idle lite topic keeps its entry among the leases"
+        );
         self.check_state(master);
         self.catch_up();
         assert!(self.pending.is_empty(), "a request is never answered");
@@ -316,6 +332,9 @@ fn value_of(broker: &BrokerState, setting: Setting) -> Option<String> {
             .to_string(),
         Setting::RetriesOfGroup(group) => metadata.groups.find(group)?.retry_max_times.to_string(),
         Setting::RequestMode(group, topic) => metadata.request_modes.get(topic, group)?.mode,
+        Setting::Subscription(group, client, queue) => {
+            is_subscribed(broker, group, client, queue).then(String::new)?
+        }
         Setting::PasswordOfUser(user) => metadata.users.find(user)?.user.password.clone(),
     })
 }

@@ -29,8 +29,8 @@ const FAIR_POPS: usize = 24;
 pub(super) struct PoppedMessage {
     pub(super) group: Name,
     pub(super) topic: Name,
-    number: MessageNumber,
-    handle: ReceiptHandle,
+    pub(super) number: MessageNumber,
+    pub(super) handle: ReceiptHandle,
 }
 
 fn offset_request(code: i32, (topic, queue_id): QueueKey) -> RemotingCommand {
@@ -196,7 +196,7 @@ impl History {
             self.model.state.check_redelivery(group, number, now);
             let handle = receipt_handle(&header, &record);
             if group == ORDERED_GROUP {
-                self.check_order((topic, handle.queue.id), handle.offset, &popped);
+                self.check_order(group, (topic, handle.queue.id), handle.offset, &popped);
             }
             if handle.queue.source == PopTopicKind::Topic {
                 let visited = Event::Visited(group, (topic, handle.queue.id));
@@ -215,11 +215,17 @@ impl History {
     }
 
     /// The earlier messages of an ordered queue must be done, or in the same response.
-    fn check_order(&self, queue: QueueKey, offset: i64, same_response: &[PoppedMessage]) {
+    pub(super) fn check_order(
+        &self,
+        group: Name,
+        queue: QueueKey,
+        offset: i64,
+        same_response: &[PoppedMessage],
+    ) {
         let (state, expired_below) = (&self.model.state, self.model.expired_below);
         for entry in &state.queue(queue)[..offset as usize] {
             assert!(
-                !state.must_pop(ORDERED_GROUP, entry, expired_below)
+                !state.must_pop(group, entry, expired_below)
                     || same_response.iter().any(|one| one.number == entry.number),
                 "offset {offset} of {queue:?} overtakes {entry:?}"
             );
@@ -227,7 +233,7 @@ impl History {
     }
 
     /// Pops and acknowledgements would wait for this step.
-    fn load_leases(&mut self) {
+    pub(super) fn load_leases(&mut self) {
         if !self.master().state.leases.is_loaded() {
             self.step_master(BackgroundStep::Leases);
         }
@@ -265,7 +271,7 @@ impl History {
     }
 
     /// After the end of its lease, an acknowledgement may have no effect.
-    fn acknowledge_message(&mut self, message: &PoppedMessage) {
+    pub(super) fn acknowledge_message(&mut self, message: &PoppedMessage) {
         self.load_leases();
         let PoppedMessage { group, handle, .. } = message;
         let header = AckMessageRequestHeader {
@@ -274,7 +280,7 @@ impl History {
             queue_id: handle.queue.id,
             extra_info: handle.to_string(),
             offset: handle.offset,
-            lite_topic: None,
+            lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
         };
         let request = RemotingCommand::request(request_code::ACK_MESSAGE).with_header(&header);
         let acknowledged = Event::Acknowledged(group, message.number);

@@ -15,7 +15,9 @@ use super::connection::ResponseFuture;
 use super::consumers::PoppedMessage;
 use super::link::{SharedLink, ha_steps};
 use super::machine::Volume;
-use super::model::{COMPACTED_TOPIC, Event, MAX_QUEUES, Model, Name, PULL_RETRIES, TOPICS};
+use super::model::{
+    COMPACTED_TOPIC, Event, LITE_PARENT, MAX_QUEUES, Model, Name, PULL_RETRIES, TOPICS,
+};
 use super::process::{BackgroundStep, Environment, Mode, SimulatedBroker};
 use super::producers::Producers;
 
@@ -60,6 +62,24 @@ const OPERATIONS: &[Operation] = &[
     ("fill a disk", 1, History::fill_disk),
     ("expire files", 3, History::expire_files),
     ("set the clock", 1, History::set_clock),
+];
+
+/// One history in this many has lite topics.
+const HISTORIES_PER_LITE: u64 = 5;
+/// Such a history adds these, and leaves none of them out.
+const LITE_OPERATIONS: &[Operation] = &[
+    ("send to a lite topic", 40, History::send_lite),
+    ("subscribe", 24, History::subscribe),
+    ("unsubscribe", 6, History::unsubscribe),
+    ("pop lite topics", 60, History::pop_lite),
+    ("acknowledge", 24, History::acknowledge),
+    ("put a message off", 10, History::put_off),
+    (
+        "delete a group of lite topics",
+        2,
+        History::recreate_lite_group,
+    ),
+    ("delete their parent", 1, History::recreate_lite_parent),
 ];
 
 /// Every history has these.
@@ -135,6 +155,11 @@ impl History {
             popped: Vec::new(),
             topics: topics
                 .chain([(COMPACTED_TOPIC, 1), (PULL_RETRIES, 1)])
+                .chain(
+                    (seed + 1)
+                        .is_multiple_of(HISTORIES_PER_LITE)
+                        .then_some((LITE_PARENT, 1)),
+                )
                 .collect(),
             master: None,
             slave: None,
@@ -158,6 +183,9 @@ impl History {
         let mut mix = BACKGROUND.to_vec();
         for &(name, weight, operation) in OPERATIONS {
             mix.push((name, weight * self.choose(&[0, 1, 1, 3]), operation));
+        }
+        if self.topics.contains_key(LITE_PARENT) {
+            mix.extend(LITE_OPERATIONS);
         }
         let total: u32 = mix.iter().map(|(_, weight, _)| weight).sum();
         for _ in 0..OPERATIONS_PER_HISTORY {

@@ -9,7 +9,7 @@
 //! * [`process`]: a running broker. [`link`]: replication between two of them.
 //! * [`model`]: what the group must contain, for each prefix of its log.
 //! * [`history`]: the table of operations, and the loop that draws from it.
-//! * [`producers`], [`consumers`], [`admin`], [`faults`]: the operations.
+//! * [`producers`], [`consumers`], [`lite`], [`admin`], [`faults`]: the operations.
 //! * [`checks`]: comparisons of a broker with the model, and the end of a history.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
@@ -21,6 +21,7 @@ mod consumers;
 mod faults;
 mod history;
 mod link;
+mod lite;
 mod machine;
 mod model;
 mod process;

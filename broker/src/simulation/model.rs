@@ -22,6 +22,16 @@ pub(super) const PULL_GROUP: Name = "puller";
 pub(super) const POP_GROUP: Name = "popper";
 pub(super) const ORDERED_GROUP: Name = "ordered";
 pub(super) const GROUPS: [Name; 3] = [PULL_GROUP, POP_GROUP, ORDERED_GROUP];
+
+pub(super) const LITE_PARENT: Name = "L";
+pub(super) const LITE_QUEUES: [Name; 2] = ["%LMQ%$L$a", "%LMQ%$L$b"];
+pub(super) const SHARED_GROUP: Name = "shared";
+pub(super) const EXCLUSIVE_GROUP: Name = "exclusive";
+pub(super) const WILDCARD_GROUP: Name = "wildcard";
+pub(super) const LITE_GROUPS: [Name; 3] = [SHARED_GROUP, EXCLUSIVE_GROUP, WILDCARD_GROUP];
+/// Each of these groups has both.
+pub(super) const LITE_CLIENTS: [Name; 2] = ["one", "two"];
+
 /// A timer message is delivered with its slot, at most this long after its time.
 const TIMER_SLACK_MS: i64 = 1_000;
 
@@ -33,8 +43,13 @@ pub(super) const PULL_RETRIES: Name = "%RETRY%puller";
 pub(super) const PULL_DEAD_LETTERS: Name = "%DLQ%puller";
 /// The retry topics of [`POP_GROUP`], in the order of [`TOPICS`].
 pub(super) const POP_RETRIES: [Name; 2] = ["%RETRY%popper_A", "%RETRY%popper_B"];
-const POP_DEAD_LETTERS: [(Name, Name); 2] =
-    [("%DLQ%popper", POP_GROUP), ("%DLQ%ordered", ORDERED_GROUP)];
+const POP_DEAD_LETTERS: [(Name, Name); 5] = [
+    ("%DLQ%popper", POP_GROUP),
+    ("%DLQ%ordered", ORDERED_GROUP),
+    ("%DLQ%shared", SHARED_GROUP),
+    ("%DLQ%exclusive", EXCLUSIVE_GROUP),
+    ("%DLQ%wildcard", WILDCARD_GROUP),
+];
 
 /// The queues that [`PULL_GROUP`] reads.
 pub(super) const PULLED_QUEUES: [QueueKey; 6] = [
@@ -49,8 +64,13 @@ pub(super) const PULLED_QUEUES: [QueueKey; 6] = [
 /// All queues that clients can read.
 pub(super) fn all_queues() -> impl Iterator<Item = QueueKey> {
     let dead_letters = POP_DEAD_LETTERS.map(|(topic, _)| topic);
-    let others = [[LIGHT_QUEUE, PULL_DEAD_LETTERS], POP_RETRIES, dead_letters];
-    let others = others.into_iter().flatten().map(|topic| (topic, 0));
+    let others = [[LIGHT_QUEUE, PULL_DEAD_LETTERS], POP_RETRIES, LITE_QUEUES];
+    let others = others
+        .into_iter()
+        .flatten()
+        .chain(dead_letters)
+        .chain([LITE_PARENT])
+        .map(|topic| (topic, 0));
     PULLED_QUEUES.into_iter().chain(others)
 }
 
@@ -110,6 +130,8 @@ pub(super) enum Setting {
     /// Of a group on a topic.
     RequestMode(Name, Name),
     PasswordOfUser(Name),
+    /// Of a group's client to the queue of a lite topic. The value is empty.
+    Subscription(Name, Name, Name),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +226,7 @@ impl ReferenceState {
     /// Panics unless the group may get this message again at this time, or a copy of it.
     pub(super) fn check_redelivery(&self, group: Name, number: MessageNumber, now: i64) {
         let delivery = |topic| self.deliveries.get(&(topic, number));
-        let Some(delivery) = TOPICS.into_iter().find_map(delivery) else {
+        let Some(delivery) = TOPICS.into_iter().chain([LITE_PARENT]).find_map(delivery) else {
             panic!("{group} gets {number}, whose topic is deleted");
         };
         if let Some(status) = self.pops.get(&(group, number))
@@ -367,13 +389,16 @@ impl ReferenceState {
     }
 
     fn delete_topic(&mut self, topic: Name) {
-        let is_kept = |of: Name| of != topic && of != pop_retries_of(topic);
+        let is_kept = |of: Name| match topic {
+            LITE_PARENT => of != topic && !LITE_QUEUES.contains(&of),
+            _ => of != topic && of != pop_retries_of(topic),
+        };
         self.deliveries.retain(|(of, _), _| is_kept(of));
         self.queues.retain(|(of, _), _| is_kept(of));
         self.offsets.retain(|(of, _), _| is_kept(of));
         self.resets.retain(|(_, (of, _)), _| is_kept(of));
         self.settings.retain(|setting, _| {
-            !matches!(*setting, Setting::QueuesOfTopic(of) | Setting::RequestMode(_, of) if of == topic)
+            !matches!(*setting, Setting::QueuesOfTopic(of) | Setting::RequestMode(_, of) | Setting::Subscription(.., of) if !is_kept(of))
         });
     }
 
@@ -381,7 +406,7 @@ impl ReferenceState {
         self.pops.retain(|(of, _), _| *of != group);
         self.resets.retain(|(of, _), _| *of != group);
         self.settings.retain(|setting, _| {
-            !matches!(*setting, Setting::RetriesOfGroup(of) | Setting::RequestMode(of, _) if of == group)
+            !matches!(*setting, Setting::RetriesOfGroup(of) | Setting::RequestMode(of, _) | Setting::Subscription(of, ..) if of == group)
         });
         match group {
             PULL_GROUP => self.offsets.clear(),

@@ -166,6 +166,7 @@ fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
         recall_message_enable: true,
         enable_lmq: true,
         enable_multi_dispatch: true,
+        lite_subscription_check_timeout_mills: i64::MAX,
         transaction_time_out: 2_000,
         transaction_check_interval: 3_000,
         // No history has so many rounds, so the broker never gives a transaction up.

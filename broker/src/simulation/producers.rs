@@ -6,11 +6,12 @@ use protocol::header::{
     CheckTransactionStateRequestHeader, EndTransactionRequestHeader, SendMessageRequestHeaderV2,
 };
 use protocol::message::{BatchMessage, MessageId, MessageRecordView, push_batch_message, sys_flag};
-use protocol::{RemotingCommand, request_code};
+use protocol::{RemotingCommand, lite, request_code};
 
 use super::history::{History, ResponseHandler};
 use super::model::{
-    COMPACTED_TOPIC, Decision, Event, LIGHT_QUEUE, MessageNumber, Name, QueueKey, TOPICS, key_of,
+    COMPACTED_TOPIC, Decision, Event, LIGHT_QUEUE, LITE_PARENT, LITE_QUEUES, MessageNumber, Name,
+    QueueKey, TOPICS, key_of,
 };
 use super::process::{BackgroundStep, DELAY_LEVELS_MS};
 
@@ -155,6 +156,13 @@ impl History {
         self.send_draft(draft, queue, &[LIGHT_QUEUE]);
     }
 
+    pub(super) fn send_lite(&mut self) {
+        let queue = self.choose(&LITE_QUEUES);
+        let (_, name) = lite::parse_queue_name(queue).unwrap();
+        let draft = self.draft(300).with(lite::LITE_TOPIC_PROPERTY, name);
+        self.send_draft(draft, (LITE_PARENT, 0), &[queue]);
+    }
+
     pub(super) fn send_compacted(&mut self) {
         let draft = self.draft(500);
         let key = key_of(draft.number);
@@ -251,7 +259,8 @@ impl History {
 
     /// Answers the master's questions about open transactions, which may be outdated by now.
     pub(super) fn answer_checks(&mut self) {
-        let requests = self.master().connection.take_requests();
+        let mut requests = self.master().connection.take_requests();
+        requests.retain(|request| request.code != request_code::NOTIFY_UNSUBSCRIBE_LITE);
         for request in requests {
             let header: CheckTransactionStateRequestHeader = request.header().unwrap();
             self.send_decision(&PreparedMessage {

@@ -30,6 +30,7 @@ use tonic_prost::ProstCodec;
 use crate::accounts;
 
 mod forwarding;
+mod lite;
 mod owners;
 mod proxy_protocol;
 mod routes;
@@ -373,11 +374,11 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
         Err(code::MESSAGE_NOT_FOUND)
     );
 
-    // Lite topics are not served. A client that wants them must learn it at once.
+    // A client must learn at once that a method is not served.
     let codec = ProstCodec::<HeartbeatRequest, HeartbeatResponse>::default();
-    let lite = consumer.request(HeartbeatRequest::default());
+    let pull = consumer.request(HeartbeatRequest::default());
     let mut grpc = consumer.grpc().await;
-    let refused = grpc.unary(lite, path("SyncLiteSubscription"), codec).await;
+    let refused = grpc.unary(pull, path("PullMessage"), codec).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::Unimplemented);
 
     let end = NotifyClientTerminationRequest::default();

@@ -1,0 +1,333 @@
+//! The operations of consumers of lite topics. For the model, each lite topic is an ordered queue
+//! of each of these groups, and a subscription is a setting.
+
+use broker_core::BrokerState;
+use broker_core::pop::PopQueueId;
+use protocol::header::{
+    ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
+    PopLiteMessageRequestHeader, PopMessageResponseHeader,
+};
+use protocol::lite::{
+    self, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction, LiteSubscriptionChange,
+    LiteSubscriptionCtlRequestBody,
+};
+use protocol::message::records;
+use protocol::{RemotingCommand, request_code, response_code};
+
+use super::consumers::PoppedMessage;
+use super::history::{History, ResponseHandler};
+use super::model::{
+    EXCLUSIVE_GROUP, Event, LITE_CLIENTS, LITE_GROUPS, LITE_PARENT, LITE_QUEUES, Name,
+    SHARED_GROUP, Setting, WILDCARD_GROUP,
+};
+use super::process::{BROKER_NAME, BackgroundStep};
+use super::producers::{ignore_response, number_of};
+
+/// A pop gives up after a second of real time. So only this many empty ones in a row are a fault.
+const EMPTY_POPS: usize = 3;
+
+pub(super) fn lite_topic_of(queue: Name) -> Name {
+    lite::parse_queue_name(queue).unwrap().1
+}
+
+/// The attributes of a group, as a request has them.
+pub(super) fn attributes_of(group: Name) -> String {
+    let own = match group {
+        SHARED_GROUP => r#""+lite.sub.model":"Shared""#,
+        EXCLUSIVE_GROUP => r#""+lite.sub.model":"Exclusive""#,
+        WILDCARD_GROUP => r#""+lite.sub.wildcard":"true""#,
+        _ => return "{}".to_owned(),
+    };
+    format!(r#"{{"+lite.bind.topic":"{LITE_PARENT}",{own}}}"#)
+}
+
+/// All subscriptions that there may be.
+pub(super) fn subscriptions() -> impl Iterator<Item = Setting> {
+    let groups = [SHARED_GROUP, EXCLUSIVE_GROUP].into_iter();
+    let clients = groups.flat_map(|group| LITE_CLIENTS.map(|client| (group, client)));
+    clients.flat_map(|(group, client)| {
+        LITE_QUEUES.map(|queue| Setting::Subscription(group, client, queue))
+    })
+}
+
+pub(super) fn is_subscribed(broker: &BrokerState, group: Name, client: Name, queue: Name) -> bool {
+    let info = broker.lite.client(LITE_PARENT, group, client);
+    info.is_some_and(|info| info.lite_topics.contains(&lite_topic_of(queue).into()))
+}
+
+fn subscription(group: Name, client: Name, queue: Name, is_on: bool) -> Event {
+    let setting = Setting::Subscription(group, client, queue);
+    Event::Configured(setting, is_on.then(String::new))
+}
+
+impl History {
+    fn choose_subscriber(&mut self) -> (Name, Name) {
+        let group = self.choose(&[SHARED_GROUP, EXCLUSIVE_GROUP]);
+        (group, self.choose(&LITE_CLIENTS))
+    }
+
+    fn must_be_subscribed(&self, group: Name, client: Name, queue: Name) -> bool {
+        let setting = Setting::Subscription(group, client, queue);
+        !self.model.state.values(setting).contains(&None)
+    }
+
+    fn change_subscriptions(
+        &mut self,
+        (group, client): (Name, Name),
+        action: LiteSubscriptionAction,
+        queues: &[Name],
+        offset_option: Option<LiteOffsetOption>,
+        events: Vec<Event>,
+    ) {
+        self.load_leases();
+        let names = queues.iter().map(|queue| lite_topic_of(queue).to_owned());
+        let body = LiteSubscriptionCtlRequestBody {
+            subscription_set: vec![LiteSubscriptionChange {
+                action,
+                client_id: client.to_owned(),
+                group: group.to_owned(),
+                topic: LITE_PARENT.to_owned(),
+                lite_topic_set: names.collect(),
+                offset_option,
+            }],
+        };
+        let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
+        let begin = self.log_end();
+        if !self.submit(request.json_body(&body), events.clone(), ignore_response()) {
+            for event in events {
+                self.record(begin, event);
+            }
+        }
+    }
+
+    pub(super) fn subscribe(&mut self) {
+        let (subscriber, queue) = (self.choose_subscriber(), self.choose(&LITE_QUEUES));
+        let (min, max) = (
+            self.store().min_offset(queue, 0),
+            self.model.state.queue((queue, 0)).len() as i64,
+        );
+        let value = self.rng.i64(0..4);
+        let start = self.one_in(3).then(|| {
+            self.choose(&[
+                (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MIN, min),
+                (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MAX, max),
+                (LiteOffsetKind::Offset, value, value.clamp(min, max)),
+                (LiteOffsetKind::TailN, value, min.max(max - value)),
+            ])
+        });
+        let start = start.map(|(kind, value, at)| (LiteOffsetOption { kind, value }, at));
+        self.subscribe_to(subscriber, queue, start);
+    }
+
+    /// `start` is an option with the offset that it means.
+    fn subscribe_to(
+        &mut self,
+        subscriber @ (group, client): (Name, Name),
+        queue: Name,
+        start: Option<(LiteOffsetOption, i64)>,
+    ) {
+        let affected = LITE_CLIENTS
+            .into_iter()
+            .filter(|other| *other == client || group == EXCLUSIVE_GROUP);
+        let mut events: Vec<Event> = affected
+            .map(|other| subscription(group, other, queue, other == client))
+            .collect();
+        if let Some((_, offset)) = start {
+            self.popped.retain(|message| message.group != group);
+            events.push(Event::Reset(group, (queue, 0), offset));
+        }
+        let (action, option) = (LiteSubscriptionAction::PartialAdd, start.map(|s| s.0));
+        self.change_subscriptions(subscriber, action, &[queue], option, events);
+    }
+
+    /// Ends one subscription, or sends a complete set that lacks it.
+    pub(super) fn unsubscribe(&mut self) {
+        let subscriber @ (group, client) = self.choose_subscriber();
+        let ended = self.choose(&LITE_QUEUES);
+        if self.rng.bool() {
+            let action = LiteSubscriptionAction::PartialRemove;
+            let events = vec![subscription(group, client, ended, false)];
+            return self.change_subscriptions(subscriber, action, &[ended], None, events);
+        }
+        let mut kept = LITE_QUEUES.to_vec();
+        kept.retain(|queue| *queue != ended && self.must_be_subscribed(group, client, queue));
+        let events =
+            LITE_QUEUES.map(|queue| subscription(group, client, queue, kept.contains(&queue)));
+        let action = LiteSubscriptionAction::CompleteAdd;
+        self.change_subscriptions(subscriber, action, &kept, None, events.to_vec());
+    }
+
+    pub(super) fn pop_lite(&mut self) {
+        let (group, client) = (self.choose(&LITE_GROUPS), self.choose(&LITE_CLIENTS));
+        let count = self.rng.i32(1..5);
+        // Only this step tells waiting consumers of a lease that has ended.
+        let must_find = self.rng.bool();
+        if must_find {
+            self.step_master(BackgroundStep::Leases);
+        }
+        for _ in 0..EMPTY_POPS {
+            let popped = self.pop_lite_as(group, client, count);
+            if !popped.is_empty() || !must_find || self.first_ready(group, client).is_none() {
+                return self.popped.extend(popped);
+            }
+        }
+        let queue = self.first_ready(group, client);
+        panic!("{client} of {group} is not given {queue:?}, which is ready");
+    }
+
+    /// A lite topic of the client that has something for it, by the master's offsets and leases.
+    fn first_ready(&self, group: Name, client: Name) -> Option<Name> {
+        let broker = &self.master().state;
+        LITE_QUEUES.into_iter().find(|queue| {
+            let mut next = broker.metadata.offsets.query(group, queue, 0).unwrap_or(0);
+            if let Some(consumption) = broker.leases.find(group, queue)
+                && let Some(leases) = consumption.lock().unwrap().queues.get(&PopQueueId::LITE)
+            {
+                next = match leases.batches() {
+                    0 => next.max(leases.next()),
+                    _ if leases.is_taken(self.now_ms()) => i64::MAX,
+                    _ => leases.committable_offset(),
+                };
+            }
+            let has_message =
+                next.max(broker.store.min_offset(queue, 0)) < broker.store.max_offset(queue, 0);
+            has_message && (group == WILDCARD_GROUP || is_subscribed(broker, group, client, queue))
+        })
+    }
+
+    fn pop_lite_as(&mut self, group: Name, client: Name, count: i32) -> Vec<PoppedMessage> {
+        self.load_leases();
+        let header = PopLiteMessageRequestHeader {
+            client_id: client.to_owned(),
+            consumer_group: group.to_owned(),
+            topic: LITE_PARENT.to_owned(),
+            max_msg_num: count,
+            invisible_time: self.choose(&[1_000, 3_000, 10_000]),
+            attempt_id: Some(self.trace.len().to_string()),
+            ..PopLiteMessageRequestHeader::default()
+        };
+        let begin = self.log_end();
+        let request = RemotingCommand::request(request_code::POP_LITE_MESSAGE);
+        let response = self.call(request.with_header(&header));
+        self.note(format_args!("{client} of {group} pops: {}", response.code));
+        self.end_step(begin);
+        if response.code == response_code::POLLING_TIMEOUT {
+            return Vec::new();
+        }
+        assert!(response.is_success(), "a pop fails: {response:?}");
+        let PopMessageResponseHeader {
+            pop_time,
+            invisible_time,
+            ..
+        } = response.header().unwrap();
+        let mut popped: Vec<PoppedMessage> = Vec::new();
+        for record in records(&response.body).map(Result::unwrap) {
+            let (number, now) = (number_of(&record), self.environment.time.latest_ms());
+            let (name, offset) = lite::position(record.properties).unwrap();
+            let mut queues = LITE_QUEUES.into_iter();
+            let queue = queues.find(|queue| lite_topic_of(queue) == name).unwrap();
+            let state = &self.model.state;
+            let allowed = state.values(Setting::Subscription(group, client, queue));
+            assert!(
+                group == WILDCARD_GROUP || allowed.iter().any(Option::is_some),
+                "{client} of {group} gets {queue} without a subscription"
+            );
+            assert_eq!(state.queue((queue, 0))[offset as usize].number, number);
+            state.check_redelivery(group, number, now);
+            self.check_order(group, (queue, 0), offset, &popped);
+            let visited = Event::Visited(group, (queue, 0));
+            self.model.record(visited, begin..self.log_end());
+            self.record(
+                begin,
+                Event::Popped(group, number, pop_time + invisible_time),
+            );
+            // Upstream's proxy does not know where the batch starts.
+            let handle =
+                format!("0 {pop_time} {invisible_time} 999 0 {BROKER_NAME} 0 {offset} ${name}");
+            popped.push(PoppedMessage {
+                group,
+                topic: LITE_PARENT,
+                number,
+                handle: handle.parse().unwrap(),
+            });
+        }
+        popped
+    }
+
+    /// Changes the invisible time of a message of a lite topic, with or without `suspend`.
+    pub(super) fn put_off(&mut self) {
+        let of_lite_topic = |message: &PoppedMessage| message.topic == LITE_PARENT;
+        let Some(at) = self.popped.iter().rposition(of_lite_topic) else {
+            return;
+        };
+        self.load_leases();
+        let mut message = self.popped.swap_remove(at);
+        let header = ChangeInvisibleTimeRequestHeader {
+            consumer_group: message.group.to_owned(),
+            topic: LITE_PARENT.to_owned(),
+            queue_id: 0,
+            extra_info: message.handle.to_string(),
+            offset: message.handle.offset,
+            invisible_time: self.choose(&[0, 2_000]),
+            lite_topic: message.handle.lite_topic.as_deref().map(str::to_owned),
+            suspend: Some(self.rng.bool()),
+        };
+        let until = self.now_ms() + header.invisible_time;
+        let leased = Event::Popped(message.group, message.number, until);
+        let begin = self.log_end();
+        let keep_handle: ResponseHandler = Box::new(move |history, response| {
+            let new: ChangeInvisibleTimeResponseHeader = response.header().unwrap();
+            message.handle.batch.pop_time = new.pop_time;
+            message.handle.invisible_ms = new.invisible_time;
+            // A later response may follow a reset, and one without a record has no lease.
+            if history.log_end() > begin && history.now_ms() + new.invisible_time == until {
+                history.popped.push(message);
+            }
+        });
+        let request = RemotingCommand::request(request_code::CHANGE_MESSAGE_INVISIBLETIME);
+        self.submit(request.with_header(&header), [leased], keep_handle);
+    }
+
+    /// Gives each lite topic a subscriber in each group, and acknowledges all that comes.
+    pub(super) fn consume_lite_topics(&mut self) {
+        for group in self.lite_groups() {
+            for queue in LITE_QUEUES.into_iter().filter(|_| group != WILDCARD_GROUP) {
+                let has = |client: &Name| self.must_be_subscribed(group, client, queue);
+                if !LITE_CLIENTS.iter().any(has) {
+                    self.subscribe_to((group, LITE_CLIENTS[0]), queue, None);
+                }
+            }
+            for client in LITE_CLIENTS {
+                loop {
+                    let popped = self.pop_lite_as(group, client, 32);
+                    if popped.is_empty() {
+                        break;
+                    }
+                    for message in &popped {
+                        self.acknowledge_message(message);
+                    }
+                }
+            }
+        }
+    }
+
+    /// None in a history without lite topics.
+    pub(super) fn lite_groups(&self) -> Vec<Name> {
+        let has_lite_topics = self.topics.contains_key(LITE_PARENT);
+        LITE_GROUPS
+            .into_iter()
+            .filter(|_| has_lite_topics)
+            .collect()
+    }
+
+    pub(super) fn recreate_lite_group(&mut self) {
+        let group = self.choose(&LITE_GROUPS);
+        self.delete_group(group);
+        self.create_missing();
+    }
+
+    pub(super) fn recreate_lite_parent(&mut self) {
+        self.delete_topic(LITE_PARENT);
+        self.create_missing();
+    }
+}
