@@ -234,11 +234,12 @@ async fn consume_at_a_follower() -> bool {
         let both = [master, follower].map(|member| member.node.role.current());
         both.map(|now| (now.role, now.term))
     };
-    let (before, consumer) = (roles(), tokio::spawn(consume_and_take_over(ports[3])));
-    eventually("the end", async || {
+    let (before, tasks) = (roles(), tokio::task::LocalSet::new());
+    let consumer = tasks.spawn_local(consume_and_take_over(ports[3]));
+    let end = eventually("the end", async || {
         consumer.is_finished() || roles() != before
-    })
-    .await;
+    });
+    tasks.run_until(end).await;
     let is_undisturbed = roles() == before;
     if is_undisturbed {
         consumer.await.unwrap();
