@@ -120,6 +120,11 @@ pub(super) fn text(context: &BrokerServices) -> String {
         broker.metadata.topics.table().len(),
     );
     page.gauge(
+        "rocketmq_broker_lite_subscriptions",
+        "subscriptions to lite topics, which maxLiteSubscriptionCount limits",
+        broker.lite.len(),
+    );
+    page.gauge(
         "rocketmq_broker_registered_name_servers",
         "name servers that accepted the last registration",
         broker.node.registrar.state().registered(),
