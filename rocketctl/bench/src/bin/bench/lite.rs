@@ -26,6 +26,8 @@ const PARENT: &str = "Sessions";
 const GROUP: &str = "bench";
 const MANY_TOPICS: u64 = 1_000_000;
 const CONSUMED_TOPICS: u64 = 100_000;
+/// Messages of a measured round. Upstream needs up to a millisecond for each.
+const ROUND_MESSAGES: u64 = 20_000;
 const CLIENTS: u64 = 1_000;
 /// The name of a lite topic is this and six digits.
 const NAME_PREFIX: &str = "session-";
@@ -37,9 +39,9 @@ const POLL_TIME: Duration = Duration::from_secs(15);
 const INVISIBLE_MS: u64 = 600_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A round ends when no message has been delivered for this time.
-const QUIET_TIME: Duration = Duration::from_secs(10);
+const QUIET_TIME: Duration = Duration::from_secs(20);
 /// With files, upstream needs a memory mapping for each lite topic, and Linux allows 65,530.
-const UPSTREAM: &str = "enableLmq=true\nenableMultiDispatch=true\nstoreType=defaultRocksDB\n";
+const UPSTREAM: &str = "enableLmq=true\nenableMultiDispatch=true\nstoreType=defaultRocksDB\nwaitTimeMillsInSendQueue=60000\n";
 const SUBSCRIPTIONS: &str = "maxLiteSubscriptionCount=200000\n";
 
 fn name(number: u64) -> String {
@@ -121,7 +123,7 @@ impl LiteClient {
             }
             Ok(())
         };
-        let sends = stream::iter(numbers).map(|number| send(number));
+        let sends = stream::iter(numbers).map(send);
         sends.buffer_unordered(SENDS_IN_FLIGHT).try_collect().await
     }
 
@@ -222,11 +224,13 @@ pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     ])
 }
 
-/// Sends a message to each lite topic and waits for its acknowledgement, once to warm up and then
-/// `rounds` times. Returns the median CPU time of a message in µs, and the anonymous memory in MiB.
+/// Warms up with a backlog of one message in each lite topic. Then sends `rounds` times to a part
+/// of them, while their consumers wait. Returns the median CPU time of such a message in µs, from
+/// its send to its acknowledgement, and the anonymous memory in MiB.
 async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     let (producer, pid) = (LiteClient::new(servers), servers.broker_pid());
     producer.create_parent_and_group().await?;
+    producer.send(0..CONSUMED_TOPICS).await?;
     let (delivered, mut consumers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
     for number in 0..CLIENTS {
         let client = LiteClient::new(servers);
@@ -236,10 +240,15 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     let count = || delivered.load(Ordering::Relaxed);
     let mut costs = Vec::new();
     for round in 0..=rounds {
-        let (cpu, before) = (process::cpu_seconds(pid)?, count());
-        producer.send(0..CONSUMED_TOPICS).await?;
+        let cpu = process::cpu_seconds(pid)?;
+        let (mut before, mut expected) = (0, CONSUMED_TOPICS);
+        if round > 0 {
+            (before, expected) = (count(), ROUND_MESSAGES);
+            let first = (round as u64 * ROUND_MESSAGES) % CONSUMED_TOPICS;
+            producer.send(first..first + ROUND_MESSAGES).await?;
+        }
         let mut last = (count(), Instant::now());
-        while count() < before + CONSUMED_TOPICS && last.1.elapsed() < QUIET_TIME {
+        while count() < before + expected && last.1.elapsed() < QUIET_TIME {
             if let Some(ended) = consumers.try_join_next() {
                 ended??;
             }
@@ -256,8 +265,8 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
         );
         // Upstream can miss a message until its next periodic search.
         let least = match servers.side {
-            BrokerImplementation::Original => CONSUMED_TOPICS * 9 / 10,
-            _ => CONSUMED_TOPICS,
+            BrokerImplementation::Original => expected * 9 / 10,
+            _ => expected,
         };
         ensure!(messages >= least, "only {messages} messages were delivered");
         costs.extend((round > 0).then_some(cost));
