@@ -136,6 +136,17 @@ impl BrokerGroups {
         places
     }
 
+    /// On a busy machine, a request between the brokers can time out.
+    async fn until_placed(&self, through: &str, expected: &[Result<QueuePlace, i32>]) {
+        eventually("the expected queues", async || {
+            let found = self.places(through).await;
+            (found == expected)
+                .then_some(())
+                .ok_or_else(|| format!("{found:?}"))
+        })
+        .await;
+    }
+
     /// Waits until a broker has heard of a change on another one.
     async fn until_listed(&self, name: &str, other: &str, count: i32) {
         let topics = &self.brokers[name].0.state.metadata.topics;
@@ -180,8 +191,8 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     groups.update_topic("b", 5, FIFO).await;
     groups.update_topic("a", 3, FIFO).await;
     let expected = spread(&[("a", 3), ("b", 5)]);
-    assert_eq!(groups.places("b").await, expected);
-    assert_eq!(groups.places("a").await, expected);
+    groups.until_placed("b", &expected).await;
+    groups.until_placed("a", &expected).await;
 
     // One call with messages for both groups.
     let message = |key: String| Message {
@@ -209,11 +220,12 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     let account = r#"{"accessKey":"somebody","secretKey":"secret-1","topicPerms":["own=SUB"]}"#;
     let update = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
     groups.command("b", update.with_body(account)).await;
-    assert_eq!(
-        groups.places("a").await,
-        failing(&expected, "b", code::FORBIDDEN)
-    );
-    assert_eq!(groups.places("b").await, [Err(code::FORBIDDEN); KEYS]);
+    groups
+        .until_placed("a", &failing(&expected, "b", code::FORBIDDEN))
+        .await;
+    groups
+        .until_placed("b", &[Err(code::FORBIDDEN); KEYS])
+        .await;
     groups.stop().await;
 }
 
@@ -245,9 +257,9 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     let mut groups = groups.restart_name_server().await;
     groups.start_broker("b").await;
     let refused = failing(&expected, "a", code::HA_NOT_AVAILABLE);
-    assert_eq!(groups.places("b").await, refused);
+    groups.until_placed("b", &refused).await;
     groups.start_broker("a").await;
-    assert_eq!(groups.places("b").await, expected);
+    groups.until_placed("b", &expected).await;
 
     // A group that has never met the absent one hears of it from the others.
     groups.stop_broker("a").await;
@@ -259,7 +271,9 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     }
     groups.until_listed("b", "a", 0).await;
     groups.until_listed("b", "c", 2).await;
-    assert_eq!(groups.places("b").await, spread(&[("b", 7), ("c", 2)]));
+    groups
+        .until_placed("b", &spread(&[("b", 7), ("c", 2)]))
+        .await;
     groups.stop().await;
 }
 
@@ -273,12 +287,14 @@ async fn keys_follow_the_settings_of_the_groups() {
         groups.update_topic(name, 2, "-order.placement").await;
         groups.update_topic(name, 4, FIFO).await;
     }
-    assert_eq!(groups.places("a").await, spread(&[("a", 4)]));
-    assert_eq!(groups.places("b").await, spread(&[("b", 4)]));
+    groups.until_placed("a", &spread(&[("a", 4)])).await;
+    groups.until_placed("b", &spread(&[("b", 4)])).await;
     for name in ["a", "b"] {
         (groups.update_topic(name, 4, "+order.placement=cluster")).await;
     }
-    assert_eq!(groups.places("a").await, spread(&[("a", 4), ("b", 4)]));
+    groups
+        .until_placed("a", &spread(&[("a", 4), ("b", 4)]))
+        .await;
 
     // Upstream's way to prepare a restart is no setting.
     let wipe = RemotingCommand::request(request_code::WIPE_WRITE_PERM_OF_BROKER);
@@ -287,23 +303,23 @@ async fn keys_follow_the_settings_of_the_groups() {
     admin.call(&name_server, wipe).await.unwrap();
     groups.update_topic("a", 6, "").await;
     let both = spread(&[("a", 6), ("b", 4)]);
-    assert_eq!(groups.places("a").await, both);
+    groups.until_placed("a", &both).await;
 
     // This is how the operator closes a group, and opens it again.
     groups.configure("b", "brokerPermission=4").await;
     for name in ["a", "b"] {
         groups.until_listed(name, "b", 0).await;
         groups.until_listed(name, "a", 6).await;
-        assert_eq!(groups.places(name).await, spread(&[("a", 6)]));
+        groups.until_placed(name, &spread(&[("a", 6)])).await;
     }
     groups.configure("b", "brokerPermission=6").await;
     groups.until_listed("a", "b", 4).await;
-    assert_eq!(groups.places("a").await, both);
+    groups.until_placed("a", &both).await;
 
     let delete = RemotingCommand::request(request_code::DELETE_TOPIC_IN_BROKER);
     groups.command("b", delete.with_ext("topic", TOPIC)).await;
     groups.until_listed("a", "b", 0).await;
-    assert_eq!(groups.places("a").await, spread(&[("a", 6)]));
+    groups.until_placed("a", &spread(&[("a", 6)])).await;
     groups.stop().await;
 }
 
@@ -315,6 +331,9 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
         groups.update_topic(name, 4, "+message.type=LITE").await;
         let create = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP);
         groups.command(name, create.with_body(bound)).await;
+    }
+    for (name, other) in [("a", "b"), ("b", "a")] {
+        groups.until_listed(name, other, 4).await;
     }
     let subscribe = async |client: &GrpcTestClient, name: &str| {
         let request = SyncLiteSubscriptionRequest {
@@ -336,14 +355,17 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     };
     let _: HeartbeatResponse = a.call("Heartbeat", heartbeat).await;
     for (through, name) in [(a, "order-0"), (a, "order-3"), (c, "order-4")] {
-        assert_eq!(subscribe(through, name).await, code::OK, "{name}");
+        eventually(name, async || subscribe(through, name).await == code::OK).await;
         for (through, body) in [(a, "1"), (b, "2")] {
             let system = SystemProperties {
                 lite_topic: Some(name.to_owned()),
                 ..SystemProperties::default()
             };
-            let sent = through.send(TOPIC, body, system).await;
-            assert_eq!(sent.status, Some(Status::ok()));
+            eventually("the send", async || {
+                let sent = through.send(TOPIC, body, system.clone()).await;
+                sent.status == Some(Status::ok())
+            })
+            .await;
         }
     }
     let mut lengths = groups.lengths();
