@@ -1,5 +1,5 @@
-//! Keeps the list of all queues of each ordered topic up to date, by asking the masters of the other
-//! broker groups. The rules are in [`broker_core::metadata::topic::placement`].
+//! Keeps the list of all queues of each ordered topic up to date, by asking the masters of the
+//! other broker groups. The rules are in [`broker_core::metadata::topic::placement`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,8 +73,8 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     rounds.close();
 }
 
-/// Asks the other masters and stores the lists. Clears `has_news` if they were told. Returns whether
-/// all have answered.
+/// Asks the other masters and stores the lists. Clears `has_news` if they were told. Returns
+/// whether all have answered.
 async fn round(broker: &BrokerState, has_news: &mut bool) -> bool {
     let own = broker.node.name();
     let (mut masters, is_registered) = registered_masters(broker).await;

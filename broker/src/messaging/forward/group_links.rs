@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use super::{MasterLink, check_running, master_in, master_of, unavailable};
 use crate::request_error::RequestError;
 
-/// Attempts to reach a master, and the pause after each. gRPC clients repeat a send at once and only
-/// twice, so together these waits outlast an election.
+/// Attempts to reach a master, and the pause after each. gRPC clients repeat a send at once and
+/// only twice, so together these waits outlast an election.
 const ATTEMPTS: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(100);
 /// A link in use is compared with the route this often. That of a silent master stays open.
