@@ -71,7 +71,8 @@ impl LiteTopicExpiry {
     }
 
     fn search(&mut self, broker: &BrokerState) -> Result<(), PutError> {
-        if !self.removals.is_empty() {
+        // Each removal would make a new master begin again to read the leases, and all pops wait.
+        if !self.removals.is_empty() || !broker.leases.is_loaded() {
             return Ok(());
         }
         let (config, clock) = (broker.node.config(), &broker.node.clock);

@@ -133,7 +133,7 @@ impl LightQueueHeads {
         }
     }
 
-    /// Drops the oldest handle if nobody uses it.
+    /// Drops the oldest handle if nobody uses it, and its head says everything.
     fn close_oldest_handle(&mut self) {
         let Some(handle) = self.handles.pop_front().filter(|h| !h.is_deleted()) else {
             return;
@@ -144,6 +144,10 @@ impl LightQueueHeads {
         }
         // The last user may have changed the handle just before it dropped it.
         std::sync::atomic::fence(Ordering::Acquire);
+        // After a removal that was not finished, consumers still have the old offsets.
+        if handle.end_offset() > handle.max_offset() {
+            return self.handles.push_back(handle);
+        }
         if let Some(row) = self.rows.get_mut(handle.topic()) {
             row.handle = None;
             if row.head.max == 0 {
@@ -175,13 +179,15 @@ impl LightQueueIndex {
         has_all_names: bool,
     ) -> Result<Self, StoreError> {
         let journal = LightQueueJournal::open(dir.clone(), file_size, disk);
-        let index = Self {
+        let mut index = Self {
             has_all_names,
             journal: journal.map_err(|e| StoreError::io("open", dir, e))?,
             table: Mutex::default(),
             heads: Mutex::default(),
         };
         index.load()?;
+        // A start without the setting must not take them for empty, and reset their consumers.
+        index.has_all_names |= index.count_of("") > 0;
         Ok(index)
     }
 

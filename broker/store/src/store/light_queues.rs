@@ -22,7 +22,7 @@ impl LightQueueRemoval {
 
 impl MessageStore {
     /// Whether this name is that of a light queue here. Without [`StoreConfig::light_queues`], only
-    /// those of lite topics are.
+    /// those of lite topics are, unless the store had others when it was opened.
     pub fn is_light_queue(&self, topic: &str) -> bool {
         self.queues.light.owns(topic)
     }

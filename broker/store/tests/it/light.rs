@@ -287,6 +287,33 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
 }
 
 #[test]
+fn offsets_begin_again_only_when_a_removal_is_finished() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, queue) = (open(config(dir.path())), QUEUES[2]);
+    send(&store, &[queue]);
+    // The master steps down before it has removed the consumer offsets.
+    drop(remove(&store, queue, 1).unwrap());
+    for n in 0..3000 {
+        store.queue(&format!("%LMQ%{n}"), 0).unwrap();
+    }
+    send(&store, &[queue]);
+    assert_eq!(range(&store, queue), (1, 2));
+}
+
+#[test]
+fn a_start_without_the_setting_knows_where_the_queues_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(config(dir.path()));
+    send(&store, &[QUEUES[0]]);
+    store.shutdown();
+    let store = open(StoreConfig {
+        light_queues: false,
+        ..config(dir.path())
+    });
+    assert_eq!(store.cached_end_offset(QUEUES[0], 0), Some(1));
+}
+
+#[test]
 fn queues_are_exported_as_files_and_taken_over_from_them() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(config(dir.path()));
