@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use admin::AdminError;
 use broker_core::BrokerState;
-use broker_core::metadata::topic::placement::{OrderQueues, TopicPlacement};
+use broker_core::metadata::topic::placement::{ORDER_WRITER, OrderQueues, TopicPlacement};
 use broker_core::metadata::topic::{Topic, perm};
 use futures::future::join_all;
 use protocol::{RemotingCommand, request_code, response_code};
@@ -30,18 +30,24 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueuesTable {
     let table = broker.metadata.topics.table();
     let rows = table.iter().filter_map(|topic| {
         let mut queues = topic.placement.as_ref()?.queues.clone().unwrap_or_default();
-        queues.set(broker.node.name(), own_queues(broker, topic));
+        set_own_queues(broker, topic, &mut queues);
         Some((topic.name().to_owned(), queues.to_string()))
     });
     rows.collect()
 }
 
-/// Only settings count. A name server also shows queues as read-only while a broker is restarted.
-fn own_queues(broker: &BrokerState, topic: &Topic) -> i32 {
+/// Enters this group into a list, and takes its former name out. Only settings count: a name server
+/// also shows queues as read-only while a broker is restarted.
+fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderQueues) {
+    let own = broker.node.name();
+    let writer = topic.config.attributes.get(ORDER_WRITER);
+    if let Some(former) = writer.filter(|writer| writer.as_str() != own) {
+        queues.set(former, 0);
+    }
     if perm::is_writable(broker.node.config().broker_permission) {
-        topic.config.writable_queues()
+        queues.set(own, topic.config.writable_queues());
     } else {
-        0
+        queues.set(own, 0);
     }
 }
 
@@ -114,11 +120,11 @@ async fn round(broker: &BrokerState, has_news: &mut bool) -> bool {
         let list = |table: &OrderQueuesTable| table.get(topic.name())?.parse::<OrderQueues>().ok();
         let answers = Vec::from_iter(tables.iter().map(|(group, table)| (*group, list(table))));
         queues.merge(&answers, &lost);
-        queues.set(own, own_queues(broker, topic));
+        set_own_queues(broker, topic, &mut queues);
         Some(queues)
     };
     let since = broker.metadata.agreement.current_version();
-    match broker.metadata.topics.update_order_queues(next) {
+    match broker.metadata.topics.update_order_queues(own, next) {
         Ok(false) => is_complete,
         Ok(true) => broker.wait_for_metadata(since).await.is_ok() && is_complete,
         Err(error) => {

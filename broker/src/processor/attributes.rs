@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use broker_core::metadata::topic::placement::{ORDER_QUEUES, OrderQueues};
+use broker_core::metadata::topic::placement::{ORDER_QUEUES, ORDER_WRITER, OrderQueues};
 use broker_core::metadata::topic::validate_name;
 use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::lite;
@@ -60,7 +60,7 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
     }),
-    // Our own. Brokers write the second, and it is a part of a topic that is copied.
+    // Our own. Brokers write the last two, and tools that copy a topic send them along.
     AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),
@@ -68,6 +68,7 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
         Ok(_) => Ok(()),
         Err(error) => Err(error.to_string()),
     }),
+    AttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
 ];
 
 /// Our own attributes of topics, one for each [`QuotaKind`].

@@ -58,7 +58,7 @@ impl BrokerGroups {
         let broker = start_broker(config).await;
         let admin = self.admin();
         eventually("the registration", async || {
-            admin.masters(None).await.unwrap().contains_key(name)
+            (admin.masters(None).await).is_ok_and(|masters| masters.contains_key(name))
         })
         .await;
         let client = GrpcTestClient::connect(port, "client").await;
@@ -98,6 +98,14 @@ impl BrokerGroups {
             .with_ext("writeQueueNums", queues.to_string())
             .with_ext("attributes", attributes);
         self.command(name, request).await;
+        // The response waits for the name server only for a moment.
+        let admin = self.admin();
+        eventually("the route", async || {
+            let route = admin.topic_route(TOPIC).await.ok()??;
+            let mut groups = route.queue_datas.into_iter();
+            groups.find(|group| group.broker_name == name).map(drop)
+        })
+        .await;
     }
 
     async fn configure(&self, name: &str, line: &'static str) {
@@ -274,6 +282,22 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     groups
         .until_placed("b", &spread(&[("b", 7), ("c", 2)]))
         .await;
+    groups.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
+    let mut groups = BrokerGroups::start(&["a"]).await;
+    let copied = format!("{FIFO},+order.queues=x:4:1;y:4:1,+order.writer=x");
+    groups.update_topic("a", 4, &copied).await;
+    groups.until_placed("a", &spread(&[("a", 4)])).await;
+
+    // Without `brokerName`, a new container has another name.
+    groups.stop_broker("a").await;
+    let directory = groups.directory.path();
+    std::fs::rename(directory.join("a"), directory.join("b")).unwrap();
+    groups.start_broker("b").await;
+    groups.until_placed("b", &spread(&[("b", 4)])).await;
     groups.stop().await;
 }
 

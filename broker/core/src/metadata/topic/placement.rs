@@ -21,6 +21,9 @@ use crate::metadata::committer::{MetadataChangeBatch, MetadataCommitError};
 
 /// The attribute of a topic with its [`OrderQueues`]. Brokers write it.
 pub const ORDER_QUEUES: &str = "order.queues";
+/// The attribute with the name of the broker group that has written [`ORDER_QUEUES`]. The default
+/// name is that of the host, so a store can come back under another one.
+pub const ORDER_WRITER: &str = "order.writer";
 
 /// The index of a key's queue among this many (Guava `Hashing.consistentHash` over Java's hash). It
 /// must never change, or the order of a key's messages would be lost.
@@ -50,6 +53,9 @@ fn message_type(config: &TopicConfig) -> &str {
 
 /// Makes [`PLACEMENT_CLUSTER`] the default of a topic that cannot have had message groups from gRPC
 /// clients before this change. `checks_types` is `enableTopicMessageTypeCheck`.
+///
+/// A new topic takes no list along: it may be a copy from another cluster, whose groups would never
+/// answer.
 pub fn set_default_placement(
     before: Option<&TopicConfig>,
     after: &mut TopicConfig,
@@ -61,8 +67,9 @@ pub fn set_default_placement(
         let placement = after.attributes.entry(ORDER_PLACEMENT.to_owned());
         placement.or_insert_with(|| PLACEMENT_CLUSTER.to_owned());
     }
-    if !is_placed(after) {
+    if before.is_none() || !is_placed(after) {
         after.attributes.remove(ORDER_QUEUES);
+        after.attributes.remove(ORDER_WRITER);
     }
 }
 
@@ -258,9 +265,10 @@ impl TopicConfigManager {
     }
 
     /// Stores the list that `next` returns for each topic with a [`TopicPlacement`], if it returns
-    /// one. Returns whether a list has changed.
+    /// one. `own` is the name of this broker group. Returns whether a list has changed.
     pub fn update_order_queues(
         &self,
+        own: &str,
         next: impl Fn(&Topic, &TopicPlacement) -> Option<OrderQueues>,
     ) -> Result<bool, MetadataCommitError> {
         let _writing = self.writing.lock();
@@ -272,6 +280,7 @@ impl TopicConfigManager {
             let mut config = topic.config.clone();
             let attributes = &mut config.attributes;
             attributes.insert(ORDER_QUEUES.to_owned(), queues.to_string());
+            attributes.insert(ORDER_WRITER.to_owned(), own.to_owned());
             Some(Topic::new(config, Some(topic)))
         };
         let changed: Vec<Topic> = before.iter().filter_map(|topic| changed(topic)).collect();
