@@ -258,7 +258,9 @@ impl ScratchDirectory {
 
     fn ensure_room(&self, backup: &BackupManifest) -> Result<()> {
         let disk = rustix::fs::statvfs(&self.0).context("cannot read the size of the disk")?;
-        let reserved = disk.f_blocks * disk.f_frsize / 100 * FREE_PERCENT;
+        // As for the broker, blocks that the file system keeps for root do not count.
+        let usable = disk.f_blocks - (disk.f_bfree - disk.f_bavail);
+        let reserved = usable * disk.f_frsize / 100 * FREE_PERCENT;
         let room = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved);
         // A quarter for queues and index; the last file and the next one have their full size.
         let log = backup.end - backup.start();

@@ -120,37 +120,52 @@ fn the_same_file_brings_back_three_groups_with_their_users() {
 
 #[test]
 fn a_dledger_group_is_restored_only_if_no_member_has_data() {
-    restore_only_if_no_member_has_data(&spec("dledger", 1));
+    restore_only_if_no_member_has_data(spec("dledger", 1));
 }
 
 #[test]
 fn a_group_with_failover_is_restored_only_if_no_member_has_data() {
     let mut failover = spec("2m-2s-sync", 1);
     failover["broker"]["failover"] = json!({});
-    restore_only_if_no_member_has_data(&failover);
+    restore_only_if_no_member_has_data(failover);
 }
 
-fn restore_only_if_no_member_has_data(spec: &Value) {
+/// Waits until the backup of each member of the first group passes a drill with so many messages.
+/// A send does not wait for all members, and each saves only what it knows to be committed.
+fn await_backups(f: &LocalClusterFixture, messages: usize) {
+    let scratch = f.directory.path().to_str().unwrap();
+    let members = fs::read_dir(f.data().join("default/demo")).unwrap();
+    let members = members.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let members: Vec<_> = members.filter(|name| name.contains("broker-0-")).collect();
+    assert!(members.len() > 1, "{members:?}");
+    for member in members {
+        let from = backups(f, &member);
+        let from = from.to_str().unwrap();
+        eventually_blocking(&format!("the backup of {member}"), || {
+            let drill = f.run(&["backup", "drill", "--from", from, "--dir", scratch]);
+            let said = text(&[drill.stdout, drill.stderr].concat());
+            let is_complete = said.contains(&format!("serves {messages} messages"));
+            is_complete.then_some(()).ok_or(said)
+        });
+    }
+}
+
+fn restore_only_if_no_member_has_data(mut spec: Value) {
+    spec["broker"]["config"]["flushCommitLogThoroughInterval"] = json!(0);
     let f = LocalClusterFixture::new();
-    first_day(&f, spec);
+    f.up(&f.file(&spec.to_string()), &[]);
+    f.ok(&["topic", "create", "orders", "-q", "2"]);
+    send(&f, "saved", 12);
+    await_backups(&f, 12);
+    f.ok(&["down"]);
     disaster(&f);
     f.up(&f.file(&spec.to_string()), &[]);
     assert_eq!(f.bodies("orders").len(), 12, "{spec}");
     send(&f, "later", 2);
+    await_backups(&f, 14);
     f.ok(&["down"]);
     let first = volume(&f, "demo-broker-0-0");
     assert!(first.join("store.restored").exists());
-    let from = backups(&f, "demo-broker-0-0");
-    let scratch = f.directory.path().to_str().unwrap();
-    let said = f.ok(&[
-        "backup",
-        "drill",
-        "--from",
-        from.to_str().unwrap(),
-        "--dir",
-        scratch,
-    ]);
-    assert!(said.contains("serves 14 messages"), "{said}");
 
     fs::remove_dir_all(&first).unwrap();
     f.up(&f.file(&spec.to_string()), &[]);

@@ -141,7 +141,7 @@ const TRIES: usize = 3;
 const TO_PULL: u64 = 8_000;
 /// Fewer messages would say more about the beginning than about a message.
 const MEASURED: u64 = 10_000;
-/// The same for gRPC, which takes several times as long.
+/// The same for gRPC and for traced system calls, which take several times as long.
 const MEASURED_CALLS: u64 = 3_000;
 /// How long a tracer may take to write its result.
 const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -330,14 +330,20 @@ fn instructions(
     Ok(totals / messages as f64)
 }
 
-/// All system calls, and the futex calls, per send. Those of a broker that only starts and stops
-/// are subtracted.
+/// All system calls, and the futex calls, per send. Those of a broker that is idle for the same time
+/// are subtracted, because periodic work costs more for each send the slower the machine is.
 fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
-    let (all_idle, futex_idle, _) = calls(bench, connections, |_| Ok(0))?;
+    let duration = Cell::new(Duration::ZERO);
     let (all, futex, messages) = calls(bench, connections, |servers| {
-        sends(servers, connections, 2.0)
+        let began = Instant::now();
+        let messages = at_least(MEASURED_CALLS, || sends(servers, connections, 2.0));
+        duration.set(began.elapsed());
+        messages
     })?;
-    ensure!(messages > 1_000, "only {messages} messages went through");
+    let (all_idle, futex_idle, _) = calls(bench, connections, |_| {
+        std::thread::sleep(duration.get());
+        Ok(0)
+    })?;
     let per_send = |calls: f64| calls.max(0.0) / messages as f64;
     Ok((per_send(all - all_idle), per_send(futex - futex_idle)))
 }
