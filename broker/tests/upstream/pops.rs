@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{SetMessageRequestModeRequestBody, SubscriptionGroupConfig, TopicConfig};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code, response_code};
 
@@ -25,20 +25,7 @@ impl MixedCluster {
     /// Pops up to 32 messages, as Java's consumer does (upstream
     /// `MQClientAPIImpl.processPopResponse`).
     async fn pop(&self, address: &str, group: &str) -> Vec<PoppedMessage> {
-        let fields = [
-            ("consumerGroup", group),
-            ("topic", TOPIC),
-            ("queueId", "-1"),
-            ("maxMsgNums", "32"),
-            ("invisibleTime", INVISIBLE),
-            ("pollTime", "1000"),
-            ("bornTime", &now_ms().to_string()),
-            ("initMode", "0"),
-            ("expType", "TAG"),
-            ("exp", "*"),
-            ("order", if group == ORDERED { "true" } else { "false" }),
-        ];
-        let request = with_fields(request_code::POP_MESSAGE, &fields);
+        let request = pop_request(group, TOPIC, INVISIBLE);
         let Ok(response) = self.admin.invoke(address, request).await else {
             return Vec::new();
         };
@@ -124,6 +111,72 @@ impl MixedCluster {
     }
 }
 
+fn pop_request(group: &str, topic: &str, invisible_ms: &str) -> RemotingCommand {
+    let fields = [
+        ("consumerGroup", group),
+        ("topic", topic),
+        ("queueId", "-1"),
+        ("maxMsgNums", "32"),
+        ("invisibleTime", invisible_ms),
+        ("pollTime", "1000"),
+        ("bornTime", &now_ms().to_string()),
+        ("initMode", "0"),
+        ("expType", "TAG"),
+        ("exp", "*"),
+        ("order", if group == ORDERED { "true" } else { "false" }),
+    ];
+    with_fields(request_code::POP_MESSAGE, &fields)
+}
+
+/// What a broker does in two cases, to compare it with another broker.
+#[derive(Debug, PartialEq)]
+struct PopBehaviour {
+    /// Whether it accepts the mode POP for a group that does not exist, and then has the group.
+    creates_group: bool,
+    /// Offsets and `orderCountInfo` of two ordered pops. Between them, two more messages arrive and
+    /// the first lease ends.
+    batches: Vec<(Vec<i64>, BTreeSet<String>)>,
+}
+
+async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehaviour {
+    let admin = &scene.admin;
+    let topic = TopicConfig::new(name, 1, 6);
+    admin.create_topic(address, &topic).await.unwrap();
+    let mode = SetMessageRequestModeRequestBody {
+        consumer_group: name.to_owned(),
+        mode: "POP".to_owned(),
+        pop_share_queue_num: 0,
+        topic: name.to_owned(),
+    };
+    admin.set_request_mode(address, &mode).await.unwrap();
+    let group = admin.subscription_group(address, name).await.unwrap();
+    let mut batches = Vec::new();
+    for end in [2, 4] {
+        for _ in 0..2 {
+            admin.call(address, send(name, 0, "m", "")).await.unwrap();
+        }
+        until("the messages in their queue", async || {
+            admin.max_offset(address, name, 0).await.ok() == Some(end)
+        })
+        .await;
+        until("an ordered batch", async || {
+            let request = pop_request(ORDERED, name, "500");
+            let Ok(response) = admin.call(address, request).await else {
+                return false;
+            };
+            let offsets = records(&response.body).map(|record| record.unwrap().queue_offset);
+            let counts = response.ext("orderCountInfo").unwrap().split(';');
+            batches.push((offsets.collect(), counts.map(str::to_owned).collect()));
+            true
+        })
+        .await;
+    }
+    PopBehaviour {
+        creates_group: group.is_some(),
+        batches,
+    }
+}
+
 fn with_fields(code: i32, fields: &[(&str, &str)]) -> RemotingCommand {
     let request = RemotingCommand::request(code);
     let add =
@@ -160,6 +213,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
         let made = scene.admin.create_subscription_group(&theirs, &group).await;
         made.unwrap();
     }
+    let expected = behaviour(&scene, &theirs, "Theirs").await;
+    assert_eq!(expected.batches[1].0, [0, 1, 2, 3]);
     let all: BTreeSet<String> = (0..MESSAGES).map(|n| n.to_string()).collect();
     let mut open: BTreeSet<String> = all.clone();
     for n in 0..MESSAGES {
@@ -196,6 +251,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     assert!(open.remove(&in_order[0].body));
     let twice = scene.receive(&ours, ORDERED, open).await;
     assert_eq!(twice, [""; 0], "the first of them was done");
+    assert_eq!(behaviour(&scene, &ours, "Ours").await, expected);
 
     // The other direction: some of these messages are on lease.
     let open: BTreeSet<String> = (0..MESSAGES).map(|n| format!("back-{n}")).collect();
