@@ -58,6 +58,47 @@ spec:
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
                 type: string
+              lite:
+                description: |-
+                  Makes this a group of lite consumers. Without this field, brokers keep the lite settings
+                  that the group has.
+                properties:
+                  maxSubscriptionsPerClient:
+                    description: "Limit of the subscriptions of one client. Default: 2000."
+                    format: int32
+                    minimum: 1.0
+                    type: integer
+                  model:
+                    description: What happens if several clients of a group subscribe to one lite topic.
+                    enum:
+                    - Shared
+                    - Exclusive
+                    type: string
+                  resetOnTakeover:
+                    default: false
+                    description: >-
+                      Whether a client that takes an exclusive subscription over begins at the first
+                      message.
+                    type: boolean
+                  resetOnUnsubscribe:
+                    default: false
+                    description: >-
+                      Whether the next subscriber begins at the first message after a client has
+                      unsubscribed.
+                    type: boolean
+                  topic:
+                    description: "The parent of the lite topics: the name in RocketMQ of a topic with messageType Lite."
+                    maxLength: 127
+                    minLength: 1
+                    pattern: ^[%|a-zA-Z0-9_-]+$
+                    type: string
+                  wildcard:
+                    default: false
+                    description: Whether clients get the messages of all lite topics, without subscriptions.
+                    type: boolean
+                required:
+                - topic
+                type: object
               maxRetries:
                 description: |-
                   After so many repetitions a message that fails goes to the dead-letter topic. Default: 16

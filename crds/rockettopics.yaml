@@ -52,14 +52,25 @@ spec:
                 maxLength: 41
                 minLength: 1
                 type: string
+              liteTopicExpirationMinutes:
+                description: |-
+                  A lite topic is removed so many minutes after its last message, even if that is unread. -1
+                  keeps them all. Default: -1 for a new topic.
+                format: int32
+                maximum: 43200.0
+                minimum: -1.0
+                type: integer
               messageType:
-                description: The kind of messages, which 5.x clients and tools check.
+                description: |-
+                  The kind of messages, which 5.x clients and tools check. Lite makes the topic a parent of
+                  lite topics.
                 enum:
                 - Normal
                 - FIFO
                 - Delay
                 - Transaction
                 - Mixed
+                - Lite
                 - null
                 type: string
               orderPlacement:
@@ -143,6 +154,9 @@ spec:
             - fieldPath: .cleanupPolicy
               message: "spec.cleanupPolicy cannot be changed, because brokers set it when they create a topic: create another topic"
               rule: "!has(self.cleanupPolicy) || !has(oldSelf.cleanupPolicy) || self.cleanupPolicy == oldSelf.cleanupPolicy"
+            - fieldPath: .liteTopicExpirationMinutes
+              message: "only lite topics expire: set spec.messageType to Lite, or remove this field"
+              rule: "!has(self.liteTopicExpirationMinutes) || (has(self.messageType) && self.messageType == 'Lite')"
             - fieldPath: .topic
               message: "topics that begin with %RETRY% or %DLQ% belong to consumer groups, and brokers create them: choose another name"
               rule: "!has(self.topic) || !(self.topic.startsWith('%RETRY%') || self.topic.startsWith('%DLQ%'))"

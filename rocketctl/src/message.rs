@@ -23,6 +23,7 @@ use protocol::header::{
     GetConsumerListByGroupRequestHeader, PullMessageRequestHeader, PullMessageResponseHeader,
     UnregisterClientRequestHeader,
 };
+use protocol::lite::LITE_TOPIC_PROPERTY;
 use protocol::message::{java_string_hash, property, pull_sys_flag, push_property, records};
 use protocol::{RemotingCommand, request_code, response_code};
 use serde_json::json;
@@ -68,6 +69,9 @@ pub(crate) struct SendArgs {
     /// Keep the order of all messages with this key: they go to the same queue
     #[arg(long, value_name = "KEY", conflicts_with = "delay")]
     message_group: Option<String>,
+    /// Send to this lite topic of the topic, which must have the type LITE
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["delay", "message_group"])]
+    lite_topic: Option<String>,
     /// Additional properties
     #[arg(short = 'p', long = "property", value_name = "NAME=VALUE")]
     properties: Vec<String>,
@@ -160,11 +164,19 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     }
 
     // A message group has one queue, as with upstream's `SelectMessageQueueByHash`.
-    let pinned = args.message_group.as_ref().map(|key| {
+    let mut pinned = args.message_group.as_ref().map(|key| {
         queues[java_string_hash(key).unsigned_abs() as usize % queues.len()]
             .0
             .clone()
     });
+    if let Some(name) = &args.lite_topic {
+        let queue = admin.lite_topic_queue(&queues, name).await?;
+        let (queue, _) = queue.with_context(|| {
+            format!("the broker of the lite topic {name} takes no messages now")
+        })?;
+        pinned = Some(queue.clone());
+        further.insert(LITE_TOPIC_PROPERTY.to_owned(), name.clone());
+    }
     let mut sender = CliProducer {
         pinned,
         first_queue: usize::try_from(now_ms()).unwrap_or(0),
@@ -186,7 +198,8 @@ struct CliProducer<'a> {
     admin: AdminClient,
     args: &'a SendArgs,
     queues: Vec<(MessageQueue, String)>,
-    /// The queue of `--message-group`. It stays when the route changes, to keep the order.
+    /// The queue of `--message-group` or `--lite-topic`. It stays when the route changes, to keep
+    /// the order.
     pinned: Option<MessageQueue>,
     /// Index of the first message's queue, modulo the number of queues.
     first_queue: usize,

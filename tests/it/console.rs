@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use admin::{AdminClient, publish_queues, send_to};
 use config::key::Redacted;
-use harness::{TIMEOUT, TestCluster};
+use harness::{TIMEOUT, TestCluster, eventually};
 use protocol::body::{
     CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
     TopicConfig, UserInfo,
@@ -500,4 +500,51 @@ async fn idle_connections_give_way_to_new_ones() {
     let mut response = Vec::new();
     let _ = idle[0].read_to_end(&mut response).await;
     assert_eq!(String::from_utf8_lossy(&response), "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lite_topics_are_created_found_and_shown_with_their_lag() {
+    let rig = TestCluster::start().await;
+    let console = ConsoleClient::start(&rig, true).await;
+    let page = console.page("/topics").await;
+    let (_, rest) = page.split_once(r#"name="token" value=""#).unwrap();
+    let token = rest.split('"').next().unwrap();
+    let post = async |path: &str, form: &str| {
+        let (status, page) = console.post(path, &format!("token={token}&{form}")).await;
+        (status == 200).then_some(()).ok_or(page)
+    };
+    eventually("the topic", async || {
+        post("/topics", "name=chat&queues=2&type=LITE").await
+    })
+    .await;
+    let mut group = SubscriptionGroupConfig::new("agents");
+    for (key, value) in [("+lite.bind.topic", "chat"), ("+lite.sub.wildcard", "true")] {
+        group.attributes.insert(key.to_owned(), value.to_owned());
+    }
+    let broker = rig.broker_address();
+    let created = rig.admin.create_subscription_group(&broker, &group).await;
+    created.unwrap();
+    for name in ["s1", "s2", "s2"] {
+        let form = format!("body=hello&lite={name}");
+        eventually("a send", async || post("/topics/chat/send", &form).await).await;
+    }
+
+    let topic = console.json("/topics/chat.json?lite=s2", |page| {
+        let found = &page["lite"]["found"][0]["info"];
+        page["lite"]["count"] == 2
+            && found["topicOffset"]["maxOffset"] == 2
+            && page["groups"][0] == "agents"
+    });
+    topic.await;
+    let group = console.json("/groups/agents.json", |page| {
+        page["lag"] == 3 && page["lite"]["totalLagCount"] == 3
+    });
+    assert_eq!(group.await["lite"]["lagCountTopK"][0]["liteTopic"], "s2");
+    for (path, text) in [
+        ("/topics/chat?lite=s2", "gets new messages"),
+        ("/groups/agents", "chat?lite=s2"),
+    ] {
+        eventually(text, async || console.page(path).await.contains(text)).await;
+    }
+    rig.stop().await;
 }

@@ -11,6 +11,7 @@ mod dynamic_keys;
 mod examples;
 mod frames;
 mod layers;
+mod lite;
 mod monitoring;
 mod operator;
 mod replication;

@@ -244,7 +244,19 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
             100,
             json!({"messageType": "FIFO", "orderPlacement": "Broker", "quota": {}}),
         ),
+        (
+            topic,
+            2,
+            json!({"messageType": "Lite", "liteTopicExpirationMinutes": 60}),
+        ),
         (group, 2, json!({"maxRetries": 3})),
+        (group, 2, json!({"lite": {"topic": "n0", "wildcard": true}})),
+        (
+            group,
+            2,
+            json!({"lite": {"topic": "n1", "model": "Exclusive", "maxSubscriptionsPerClient": 5,
+            "resetOnTakeover": true, "resetOnUnsubscribe": true}}),
+        ),
         (group, 100, json!({"maxRetries": 4})),
     ] {
         spec["cluster"] = json!("demo");

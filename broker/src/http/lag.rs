@@ -10,6 +10,8 @@ use broker_core::pop::queue::QueuePopLeases;
 use broker_core::pop::{PopQueueId, PopTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
+use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
+
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
 /// out, so that a collector does not give up and miss all other metrics.
 const AGE_READ_BUDGET: Duration = Duration::from_secs(2);
@@ -36,13 +38,11 @@ pub(super) struct ConsumerLag {
 pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
-        let topics: Vec<String> = match broker.clients.consumers.group(&group) {
+        let mut topics = match broker.clients.consumers.group(&group) {
             Some(members) => members.subscriptions().into_keys().collect(),
-            None => {
-                let topics = broker.metadata.offsets.topics_of_group(&group);
-                topics.into_iter().collect()
-            }
+            None => broker.metadata.offsets.topics_of_group(&group),
         };
+        topics.extend(bound_parent(broker, &group));
         let topics = topics.into_iter().filter(|topic| {
             !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !store::is_light_queue(topic)
         });
@@ -56,6 +56,10 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
     let deadline = broker.node.clock.monotonic() + AGE_READ_BUDGET;
     let mut all = Vec::with_capacity(pairs.len());
     for (group, topic) in pairs {
+        if is_parent_of(broker, &group, &topic) {
+            all.extend(of_lite_topics(broker, group));
+            continue;
+        }
         let is_popped = broker.leases.find(&group, &topic).is_some();
         let sources: &[PopTopicKind] = if is_popped {
             &[
@@ -84,6 +88,20 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
         all.extend(found);
     }
     all
+}
+
+/// The backlog in all lite topics of a group, under the name of their parent.
+fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
+    let lag = LiteGroupLag::of(broker, &group, 0)?;
+    Some(ConsumerLag {
+        group,
+        is_retry: false,
+        ready: lag.messages - lag.in_flight,
+        in_flight: lag.in_flight,
+        lag_ms: Some(lag.age_ms(broker.node.clock.now_ms())),
+        queueing_ms: None,
+        topic: lag.parent,
+    })
 }
 
 /// The first of several messages in the log, in different queues of a topic: position, queue,

@@ -12,6 +12,7 @@ pub(crate) mod inner;
 pub(crate) mod leases;
 pub(crate) mod lite;
 pub(crate) mod lite_expiry;
+pub(crate) mod lite_lag;
 pub(crate) mod pop;
 pub(crate) mod pop_request;
 pub(crate) mod properties;

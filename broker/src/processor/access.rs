@@ -234,10 +234,10 @@ impl RequiredPermission {
                 .into_iter()
                 .collect();
         }
-        let topic_field = if request.code == code::SEND_REPLY_MESSAGE_V2 {
-            "b"
-        } else {
-            "topic"
+        let topic_field = match request.code {
+            code::SEND_REPLY_MESSAGE_V2 => "b",
+            code::GET_LITE_TOPIC_INFO | code::GET_LITE_CLIENT_INFO => "parentTopic",
+            _ => "topic",
         };
         let listed = request
             .ext("topicList")

@@ -14,6 +14,7 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
+use crate::messaging::lite_lag::{LiteGroupLag, is_parent_of};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
@@ -39,6 +40,18 @@ pub(crate) fn get_consume_stats(
         (topic, _) => BTreeSet::from([topic.to_owned()]),
     };
     let mut stats = ConsumeStats::default();
+    let (one, listed) = (
+        request.text_or_blank("topic"),
+        request.text_or_blank("topicList"),
+    );
+    let is_asked =
+        |lag: &LiteGroupLag| one.is_empty() && listed.is_empty() || topics.contains(&lag.parent);
+    let lite = LiteGroupLag::of(broker, group, 0).filter(is_asked);
+    if let Some(lag) = &lite {
+        stats.lite_lag = Some(lag.messages);
+        stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
+        stats.consume_tps = broker.node.stats.group_tps(&lag.parent, group);
+    }
     for name in topics {
         let Some(topic) = subscribed_topic(broker, group, &name) else {
             continue;
@@ -95,7 +108,7 @@ pub(crate) fn get_broker_consume_stats(
 }
 
 /// Returns the topic, or `None` if the group is online but not subscribed to it; its offsets for
-/// this topic are then obsolete.
+/// this topic are then obsolete. A group of lite consumers does not read its parent's queues.
 pub(super) fn subscribed_topic(
     broker: &BrokerState,
     group: &str,
@@ -107,7 +120,7 @@ pub(super) fn subscribed_topic(
         .consumers
         .group(group)
         .is_some_and(|members| members.subscription(name).is_none());
-    (!is_leftover).then_some(topic)
+    (!is_leftover && !is_parent_of(broker, group, name)).then_some(topic)
 }
 
 fn add_consume_stats(

@@ -16,6 +16,7 @@ mod dledger;
 mod forward;
 mod groups;
 mod handler;
+mod lite_info;
 mod lite_subscription;
 mod maintenance;
 mod pop;

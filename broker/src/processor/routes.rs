@@ -18,9 +18,9 @@ use super::access::{self, RequiredPermission};
 use super::handler::{RequestError, RequestHandlerResult};
 use super::{
     accounts, assignment, client_manage, cold_data, config, connections, consumer_manage,
-    consumption, dledger, groups, lite_subscription, maintenance, pop, query_message, recall,
-    relay, reply, reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread,
-    users,
+    consumption, dledger, groups, lite_info, lite_subscription, maintenance, pop, query_message,
+    recall, relay, reply, reset_offset, runtime_info, send_back, slave_sync, topics, transaction,
+    unread, users,
 };
 use crate::authorization::Principal;
 use crate::context::BrokerServices;
@@ -615,6 +615,27 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::TYPED),
+    RequestDispatchEntry::blocking(code::GET_BROKER_LITE_INFO, lite_info::get_broker_lite_info)
+        .needs(RequiredPermission::cluster(A::GET)),
+    RequestDispatchEntry::blocking(
+        code::GET_PARENT_TOPIC_INFO,
+        lite_info::get_parent_topic_info,
+    )
+    .needs(RequiredPermission::topic(A::GET)),
+    RequestDispatchEntry::blocking(code::GET_LITE_TOPIC_INFO, lite_info::get_lite_topic_info)
+        .needs(RequiredPermission::topic(A::GET)),
+    RequestDispatchEntry::blocking(code::GET_LITE_CLIENT_INFO, lite_info::get_lite_client_info)
+        .forward(ForwardPolicy::IfReachable)
+        .needs(RequiredPermission::both(A::GET)),
+    RequestDispatchEntry::blocking(code::GET_LITE_GROUP_INFO, lite_info::get_lite_group_info)
+        .forward(ForwardPolicy::IfReachable)
+        .needs(RequiredPermission::group(A::GET)),
+    RequestDispatchEntry::blocking(
+        code::TRIGGER_LITE_DISPATCH,
+        lite_info::trigger_lite_dispatch,
+    )
+    .forward(ForwardPolicy::Always)
+    .needs(RequiredPermission::group(A::SUB)),
     RequestDispatchEntry::inline(code::POLLING_INFO, pop::polling_info)
         .needs(RequiredPermission::both(A::GET)),
 ];
@@ -689,6 +710,11 @@ mod tests {
         (code::POP_MESSAGE, "TG"),
         (code::POP_LITE_MESSAGE, "TG"),
         (code::LITE_SUBSCRIPTION_CTL, "TG"),
+        (code::GET_PARENT_TOPIC_INFO, "T"),
+        (code::GET_LITE_TOPIC_INFO, "T"),
+        (code::GET_LITE_CLIENT_INFO, "TG"),
+        (code::GET_LITE_GROUP_INFO, "G"),
+        (code::TRIGGER_LITE_DISPATCH, "G"),
         (code::PEEK_MESSAGE, "TG"),
         (code::ACK_MESSAGE, "TG"),
         (code::BATCH_ACK_MESSAGE, "TG"),
@@ -740,13 +766,14 @@ mod tests {
 
     /// A request with this code that names a topic and a group.
     fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
-        let letter = matches!(
-            request,
-            code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
-        );
+        let topic_field = match request {
+            code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => "b",
+            code::GET_LITE_TOPIC_INFO | code::GET_LITE_CLIENT_INFO => "parentTopic",
+            _ => "topic",
+        };
         let queue = format!(r#"{{"brokerName":"b","queueId":0,"topic":"{topic}"}}"#);
         RemotingCommand::request(request)
-            .with_ext(if letter { "b" } else { "topic" }, topic)
+            .with_ext(topic_field, topic)
             .with_ext("consumerGroup", group)
             .with_body(format!(
                 r#"{{"clientID":"c","clientId":"c","topic":"{topic}","consumerGroup":"{group}","mqSet":[{queue}],"subscriptionSet":[{{"topic":"{topic}","group":"{group}"}}],"acks":[{{"t":"{topic}","c":"{group}"}}],"consumerDataSet":[{{"groupName":"{group}","subscriptionDataSet":[{{"topic":"{topic}"}}]}}]}}"#

@@ -8,12 +8,13 @@ use broker_core::BrokerState;
 use broker_core::metadata::subscription::is_system_group;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, Topic};
 use broker_core::pop::PopTopicKind;
-use protocol::RemotingCommand;
 use protocol::body::{UnreadByGroup, UnreadMessages};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::{RemotingCommand, lite};
 
 use super::consumption::subscribed_topic;
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
+use crate::messaging::lite_lag::{LiteGroupLag, is_parent_of, unclaimed_messages};
 
 /// Opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
@@ -55,6 +56,10 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
     for (group, members) in broker.clients.consumers.all() {
         let topics = members.subscriptions().into_keys();
         reading.entry(group).or_default().extend(topics);
+    }
+    // Its lite topics stand for the parent of a group.
+    for (group, topics) in &mut reading {
+        topics.retain(|topic| !is_parent_of(broker, group, topic));
     }
     let known: BTreeSet<String> = reading.values().flatten().cloned().collect();
     for topic in broker.metadata.topics.table().iter() {
@@ -105,8 +110,10 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup
         }
         let topics = topics.iter();
         let subscribed = topics.filter_map(|topic| topic_of(broker, group, topic));
+        let lite = LiteGroupLag::of(broker, group, 0).map(|lag| lag.messages);
         let messages = subscribed
             .map(|topic| unread_of(broker, group, &topic))
+            .chain(lite)
             .sum();
         if messages > 0 {
             unread.push(UnreadByGroup {
@@ -148,7 +155,11 @@ fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<Str
             let (min, max) = range(broker, &name, queue_id);
             (max - min).max(0)
         };
-        let messages: i64 = queues(topic).map(count).sum();
+        let messages = if lite::is_parent(&topic.config.attributes) {
+            unclaimed_messages(broker, &name)
+        } else {
+            queues(topic).map(count).sum()
+        };
         if messages > 0 {
             unread.insert(name, messages);
         }

@@ -224,7 +224,17 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("pollTime", "0"),
             ("bornTime", "0"),
         ],
-        code::LITE_SUBSCRIPTION_CTL => &[],
+        code::LITE_SUBSCRIPTION_CTL | code::GET_BROKER_LITE_INFO => &[],
+        code::GET_PARENT_TOPIC_INFO => &[("topic", "T")],
+        code::GET_LITE_TOPIC_INFO => &[("parentTopic", "T"), ("liteTopic", "a")],
+        code::GET_LITE_CLIENT_INFO => &[
+            ("parentTopic", "T"),
+            ("group", "G"),
+            ("clientId", "c"),
+            ("maxCount", "1"),
+        ],
+        code::GET_LITE_GROUP_INFO => &[("group", "G"), ("liteTopic", "a"), ("topK", "1")],
+        code::TRIGGER_LITE_DISPATCH => &[("group", "G"), ("clientId", "c")],
         code::POP_MESSAGE => &[
             ("consumerGroup", "G"),
             ("topic", "T"),

@@ -7,7 +7,7 @@ use protocol::body::{
     TopicConfigSerializeWrapper,
 };
 
-use super::{AdminClient, Result};
+use super::{AdminClient, Result, attribute_patch};
 
 /// Prefixes of topics that brokers create themselves when they need them.
 const AUTO_CREATED_PREFIXES: [&str; 4] =
@@ -65,7 +65,11 @@ impl AdminClient {
         }
         let source = self.subscription_groups(from).await?;
         let mut source = source.subscription_group_table;
-        let wanted = groups.iter().filter_map(|name| source.remove(name));
+        let wanted = groups.iter().filter_map(|name| {
+            let mut group = source.remove(name)?;
+            group.attributes = attribute_patch(&BTreeMap::new(), &group.attributes);
+            Some(group)
+        });
         for rows in wanted.collect::<Vec<_>>().chunks(BATCH_SIZE) {
             let list = SubscriptionGroupList {
                 group_config_list: rows.to_vec(),
@@ -88,9 +92,8 @@ fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
 /// gets more queues. The attributes are changes, as the request has them.
 fn merged(source: &TopicConfig, there: Option<&TopicConfig>) -> TopicConfig {
     let Some(there) = there else {
-        let added = |(key, value): (&String, &String)| (format!("+{key}"), value.clone());
         return TopicConfig {
-            attributes: source.attributes.iter().map(added).collect(),
+            attributes: attribute_patch(&BTreeMap::new(), &source.attributes),
             ..source.clone()
         };
     };

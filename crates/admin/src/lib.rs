@@ -27,6 +27,7 @@ mod describe;
 mod diagnosis;
 mod error;
 mod group;
+mod lite;
 mod message;
 mod name_server;
 mod names;
@@ -45,6 +46,7 @@ pub use self::client::AdminClient;
 pub use self::describe::{ConsumerRow, GroupDescription, GroupSnapshot};
 pub use self::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisSeverity, DIAGNOSIS_TEXTS};
 pub use self::error::{AdminError, Result, UnresponsiveBrokers};
+pub use self::lite::merge_lite_lag;
 pub use self::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageQuery, track_type};
 pub use self::names::*;
 pub use self::offset::{OffsetResetRow, OffsetResetTarget, QueueReset};
@@ -55,5 +57,5 @@ pub use self::runtime_info::{BrokerRuntimeInfo, DailyMessageCounts};
 pub use self::search::{
     MessageSearch, MessageSearchCriteria, MessageSearchResults, SearchEnd, SearchLimits,
 };
-pub use self::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes};
+pub use self::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes, attribute_patch};
 pub use self::users::SignInOutcome;

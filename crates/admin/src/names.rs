@@ -81,7 +81,8 @@ pub fn perm_text(perm: i32) -> String {
 
 /// The number of messages that a group has not consumed yet.
 pub fn consumer_lag(stats: &ConsumeStats) -> i64 {
-    stats.offset_table.values().map(OffsetWrapper::lag).sum()
+    let in_queues: i64 = stats.offset_table.values().map(OffsetWrapper::lag).sum();
+    in_queues + stats.lite_lag.unwrap_or(0)
 }
 
 /// The brokers of a route: addresses as in [`select_broker_addr`], by broker name.

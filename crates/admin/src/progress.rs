@@ -109,6 +109,10 @@ impl AdminClient {
             if let Some(stats) = if_known(self.consume_stats(address, group, topic).await)? {
                 let sum = sum.get_or_insert_default();
                 sum.consume_tps += stats.consume_tps;
+                if let Some(lag) = stats.lite_lag {
+                    *sum.lite_lag.get_or_insert(0) += lag;
+                }
+                sum.lite_lag_ms = sum.lite_lag_ms.max(stats.lite_lag_ms);
                 sum.offset_table.extend(stats.offset_table);
             }
         }

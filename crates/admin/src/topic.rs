@@ -262,21 +262,37 @@ impl AdminClient {
     }
 }
 
-/// The change in the form of the protocol: `+key=value,-key`. Brokers refuse to set an attribute
-/// that cannot be changed again, even to the same value, so only differences are in it.
+/// The attributes of a topic or consumer group in a request: `+key` with its value, and `-key`.
+/// Brokers refuse to set an attribute that cannot be changed again, even to the same value, so only
+/// differences are in it.
+pub fn attribute_patch(
+    before: &BTreeMap<String, String>,
+    after: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let set = after
+        .iter()
+        .filter(|(key, value)| before.get(*key) != Some(*value))
+        .map(|(key, value)| (format!("+{key}"), value.clone()));
+    let removed = before
+        .keys()
+        .filter(|key| !after.contains_key(*key))
+        .map(|key| (format!("-{key}"), String::new()));
+    set.chain(removed).collect()
+}
+
+/// [`attribute_patch`] as a header has it: `+key=value,-key`.
 pub fn attribute_changes(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> Option<String> {
-    let set = after
-        .iter()
-        .filter(|(key, value)| before.get(*key) != Some(*value))
-        .map(|(key, value)| format!("+{key}={value}"));
-    let removed = before
-        .keys()
-        .filter(|key| !after.contains_key(*key))
-        .map(|key| format!("-{key}"));
-    let changes: Vec<String> = set.chain(removed).collect();
+    let text = |(key, value): (String, String)| {
+        if key.starts_with('+') {
+            format!("{key}={value}")
+        } else {
+            key
+        }
+    };
+    let changes = Vec::from_iter(attribute_patch(before, after).into_iter().map(text));
     (!changes.is_empty()).then(|| changes.join(","))
 }
 

@@ -1165,6 +1165,120 @@ bodies! {
     }
 }
 
+// Administration of lite topics (5.5). The fields are those of upstream's `LiteManagerProcessor`.
+bodies! {
+    /// Response to GET_BROKER_LITE_INFO (200074).
+    GetBrokerLiteInfoResponseBody {
+        /// The key `storeType`.
+        store_type: String,
+        /// The key `maxLmqConsumeQueueNum`.
+        max_lmq_num: i32,
+        /// Number of light queues, those of lite topics included.
+        current_lmq_num: i32,
+        /// Number of subscriptions of all clients.
+        lite_subscription_count: i32,
+        /// Number of lite topics with unacknowledged messages, counted for each group.
+        order_info_count: i32,
+        /// Number of topics and light queues in the store.
+        cq_table_size: i32,
+        /// Number of consumer offsets. Our brokers count only those in light queues.
+        offset_table_size: i32,
+        /// Number of subscriptions whose lite topics may have messages for their clients.
+        event_map_size: i32,
+        /// For each parent topic, the expiration of its lite topics in minutes; -1 for none.
+        topic_meta: BTreeMap<String, i32>,
+        /// For each parent topic, the groups that are bound to it.
+        group_meta: BTreeMap<String, BTreeSet<String>>,
+    }
+
+    /// Response to GET_PARENT_TOPIC_INFO (200075).
+    GetParentTopicInfoResponseBody {
+        /// Name of the parent topic.
+        topic: String,
+        /// Expiration of its lite topics in minutes; -1 for none.
+        ttl: i32,
+        /// The groups that are bound to it.
+        groups: BTreeSet<String>,
+        /// Number of all light queues of the broker.
+        lmq_num: i32,
+        /// Number of lite topics of this parent on the broker.
+        lite_topic_count: i32,
+    }
+
+    /// A subscriber of a lite topic.
+    ClientGroup {
+        /// The client. Upstream has `*` for all clients of a wildcard group.
+        client_id: String,
+        /// Name of the consumer group.
+        group: String,
+    }
+
+    /// Response to GET_LITE_TOPIC_INFO (200076).
+    GetLiteTopicInfoResponseBody {
+        /// Name of the parent topic.
+        parent_topic: String,
+        /// The name below the parent.
+        lite_topic: String,
+        /// Who gets its messages.
+        subscriber: Vec<ClientGroup>,
+        /// Its queue on this broker; all zero if there is none.
+        topic_offset: TopicOffset,
+        /// Whether new messages of the lite topic go to this broker.
+        sharding_to_broker: bool,
+    }
+
+    /// Response to GET_LITE_CLIENT_INFO (200077).
+    GetLiteClientInfoResponseBody {
+        /// Name of the parent topic.
+        parent_topic: String,
+        /// Name of the consumer group.
+        group: String,
+        /// The client.
+        client_id: String,
+        /// Its last request, in milliseconds since the epoch; not positive if unknown.
+        last_access_time: i64,
+        /// When it last got messages, in milliseconds since the epoch; not positive if unknown.
+        last_consume_time: i64,
+        /// Number of its subscriptions; -1 if the broker does not know the client.
+        lite_topic_count: i32,
+        /// The first of them, as names of light queues.
+        lite_topic_set: BTreeSet<String>,
+    }
+
+    /// The lag of a group in one lite topic.
+    LiteLagInfo {
+        /// The name below the parent.
+        lite_topic: String,
+        /// Number of messages that are not acknowledged.
+        lag_count: i64,
+        /// Store time of the first of them, in milliseconds since the epoch; -1 if unknown.
+        earliest_unconsumed_timestamp: i64,
+    }
+
+    /// Response to GET_LITE_GROUP_INFO (200078).
+    GetLiteGroupInfoResponseBody {
+        /// Name of the consumer group.
+        group: String,
+        /// The topic to which it is bound.
+        parent_topic: String,
+        /// The lite topic of the request.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lite_topic: Option<String>,
+        /// Store time of the oldest message that is not acknowledged, in milliseconds since the
+        /// epoch; -1 if there is none.
+        earliest_unconsumed_timestamp: i64,
+        /// Number of messages that are not acknowledged; -1 if the lite topic does not exist.
+        total_lag_count: i64,
+        /// The offsets in the lite topic of the request, if the group has one there.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lite_topic_offset_wrapper: Option<OffsetWrapper>,
+        /// The lite topics with the most lag, beginning with the largest.
+        lag_count_top_k: Vec<LiteLagInfo>,
+        /// The lite topics with the oldest lag, beginning with the oldest.
+        lag_timestamp_top_k: Vec<LiteLagInfo>,
+    }
+}
+
 // Statistics.
 bodies! {
     /// The offset range of one queue.
@@ -1205,6 +1319,13 @@ bodies! {
         consume_tps: f64,
         /// One entry for each queue.
         offset_table: MessageQueueMap<OffsetWrapper>,
+        /// For a group of lite consumers: the messages of its lite topics that are not
+        /// acknowledged. Upstream does not have this field.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lite_lag: Option<i64>,
+        /// The age of the oldest of them, in milliseconds. Upstream does not have this field.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lite_lag_ms: Option<i64>,
     }
 
     /// Answer to GET_BROKER_CONSUME_STATS (317).

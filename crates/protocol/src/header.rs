@@ -940,6 +940,53 @@ headers! {
     }
 }
 
+// Administration of lite topics (5.5).
+headers! {
+    /// Header of GET_PARENT_TOPIC_INFO (200075).
+    GetParentTopicInfoRequestHeader {
+        /// A topic of the type `LITE`.
+        topic: String,
+    }
+
+    /// Header of GET_LITE_TOPIC_INFO (200076).
+    GetLiteTopicInfoRequestHeader {
+        /// A topic of the type `LITE`.
+        parent_topic: String,
+        /// The name below the parent.
+        lite_topic: String,
+    }
+
+    /// Header of GET_LITE_CLIENT_INFO (200077).
+    GetLiteClientInfoRequestHeader {
+        /// The topic to which the group is bound.
+        parent_topic: String,
+        /// Name of the consumer group.
+        group: String,
+        /// A member of the group.
+        client_id: String,
+        /// Limit of subscriptions in the response; 1,000 if absent.
+        max_count: Option<i32>,
+    }
+
+    /// Header of GET_LITE_GROUP_INFO (200078).
+    GetLiteGroupInfoRequestHeader {
+        /// Name of the consumer group.
+        group: String,
+        /// Asks for the lag in this lite topic, instead of that in all.
+        lite_topic: Option<String>,
+        /// Length of the lists in the response.
+        top_k: Option<i32>,
+    }
+
+    /// Header of TRIGGER_LITE_DISPATCH (200079).
+    TriggerLiteDispatchRequestHeader {
+        /// Name of the consumer group.
+        group: String,
+        /// One member, instead of all.
+        client_id: Option<String>,
+    }
+}
+
 // Name server.
 headers! {
     /// Header of GET_ROUTEINFO_BY_TOPIC (105).

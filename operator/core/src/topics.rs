@@ -118,6 +118,7 @@ impl MetadataCustomResource for RocketTopic {
             MessageType::Delay => "DELAY",
             MessageType::Transaction => "TRANSACTION",
             MessageType::Mixed => "MIXED",
+            MessageType::Lite => protocol::lite::MESSAGE_TYPE,
         });
         let cleanup = spec.cleanup_policy.map(|policy| match policy {
             CleanupPolicy::Delete => DELETE,
@@ -132,6 +133,7 @@ impl MetadataCustomResource for RocketTopic {
                 OrderPlacement::Broker => PLACEMENT_BROKER,
             }),
             cleanup_policy: cleanup,
+            lite_expiration_minutes: spec.lite_topic_expiration_minutes,
             quota: spec.quota.as_ref().map(Quota::from),
         });
         declaration(
@@ -159,6 +161,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
             ordered: spec.ordered,
             max_retries: spec.max_retries,
             retry_queues: spec.retry_queues,
+            lite: spec.lite.clone(),
         });
         declaration(
             &self.metadata,

@@ -5,14 +5,17 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use admin::{AdminClient, AdminError, attribute_changes};
+use admin::{AdminClient, AdminError, attribute_patch};
 use async_trait::async_trait;
 use futures::future::{join_all, try_join_all};
 use operator_core::topics::{
     self, BrokerGroupMetadata, BrokerMetadataEntry, BrokerMetadataTable, DesiredMetadata,
     MetadataChangeFailure, MetadataChangeFailures, MetadataResourceKind, PlannedMetadataChange,
 };
-use protocol::body::{CreateTopicListRequestBody, DataVersion, SubscriptionGroupList, TopicConfig};
+use protocol::body::{
+    CreateTopicListRequestBody, DataVersion, SubscriptionGroupConfig, SubscriptionGroupList,
+    TopicConfig,
+};
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::client::{ClientConfig, RemotingClient};
@@ -232,21 +235,6 @@ fn select<T>(
         .collect()
 }
 
-/// A topic as a list of changes has it: its attributes are `+key` and `-key`.
-fn topic_change(before: Option<&BrokerMetadataEntry>, after: &TopicConfig) -> TopicConfig {
-    let old = before.and_then(BrokerMetadataEntry::as_topic);
-    let old = old.map(|old| old.attributes.clone()).unwrap_or_default();
-    let changes = attribute_changes(&old, &after.attributes).unwrap_or_default();
-    let attributes = changes
-        .split_terminator(',')
-        .map(|change| change.split_once('=').unwrap_or((change, "")))
-        .map(|(key, value)| (key.to_owned(), value.to_owned()));
-    TopicConfig {
-        attributes: attributes.collect(),
-        ..after.clone()
-    }
-}
-
 impl RemotingMetadataAdmin {
     async fn json<T: DeserializeOwned>(
         &self,
@@ -284,15 +272,19 @@ impl RemotingMetadataAdmin {
         let (mut topic_config_list, mut group_config_list) = (Vec::new(), Vec::new());
         for change in changes {
             let before = change.before.as_ref();
+            let none = BTreeMap::new();
+            let old = before.and_then(BrokerMetadataEntry::attributes);
+            let patch = |new| attribute_patch(old.unwrap_or(&none), new);
             match &change.after {
-                BrokerMetadataEntry::Topic(topic) => {
-                    topic_config_list.push(topic_change(before, topic));
-                }
+                BrokerMetadataEntry::Topic(topic) => topic_config_list.push(TopicConfig {
+                    attributes: patch(&topic.attributes),
+                    ..topic.clone()
+                }),
                 BrokerMetadataEntry::ConsumerGroup(group) => {
-                    let mut group = group.clone();
-                    // Brokers take changes of attributes here, and keep the others.
-                    group.attributes.clear();
-                    group_config_list.push(group);
+                    group_config_list.push(SubscriptionGroupConfig {
+                        attributes: patch(&group.attributes),
+                        ..group.clone()
+                    });
                 }
                 BrokerMetadataEntry::User(user) => {
                     let before = before.and_then(BrokerMetadataEntry::as_user);

@@ -36,6 +36,8 @@ const EVICT_AFTER: Duration = Duration::from_secs(600);
 const MAX_POINTS: usize = 360;
 /// Trends that are kept at the same time.
 const MAX_TRENDS: usize = 2_000;
+/// Lite topics that each broker names in the lag of a group.
+const LITE_LAG_ROWS: i32 = 20;
 
 /// How old a response may be on a page about one thing, and in a list.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
@@ -355,6 +357,9 @@ pub(crate) struct ConsoleClusterCache {
     running: TtlCache<ConsumerRunningInfo>,
     producers: TtlCache<ProducerTableInfo>,
     held: TtlCache<PendingMessageStats>,
+    parent_topics: TtlCache<GetParentTopicInfoResponseBody>,
+    lite_topics: TtlCache<GetLiteTopicInfoResponseBody>,
+    lite_lags: TtlCache<GetLiteGroupInfoResponseBody>,
     searches: TtlCache<BTreeMap<String, String>>,
     newest: TtlCache<Vec<String>>,
     trends: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
@@ -391,6 +396,9 @@ impl ConsoleClusterCache {
             running: TtlCache::default(),
             producers: TtlCache::default(),
             held: TtlCache::default(),
+            parent_topics: TtlCache::default(),
+            lite_topics: TtlCache::default(),
+            lite_lags: TtlCache::default(),
             searches: TtlCache::default(),
             newest: TtlCache::default(),
             trends: Mutex::default(),
@@ -541,6 +549,48 @@ impl AdminResponseCacheReader {
             .topic_stats
             .get(self, address, topic, fresh, ask)
             .await
+    }
+
+    pub(crate) async fn parent_topic(
+        &self,
+        address: &str,
+        topic: &str,
+    ) -> CachedAdminResponse<GetParentTopicInfoResponseBody> {
+        let (broker, name) = (address.to_owned(), topic.to_owned());
+        let ask = |admin: AdminClient| async move { admin.parent_topic_info(&broker, &name).await };
+        let known = &self.cluster.parent_topics;
+        known.get(self, address, topic, DETAIL_TTL, ask).await
+    }
+
+    pub(crate) async fn lite_topic(
+        &self,
+        address: &str,
+        parent: &str,
+        lite_topic: &str,
+    ) -> CachedAdminResponse<GetLiteTopicInfoResponseBody> {
+        let subject = format!("{parent}/{lite_topic}");
+        let [broker, parent, name] = [address, parent, lite_topic].map(str::to_owned);
+        let ask = |admin: AdminClient| async move {
+            admin.lite_topic_info(&broker, &parent, &name).await
+        };
+        let known = &self.cluster.lite_topics;
+        known.get(self, address, &subject, DETAIL_TTL, ask).await
+    }
+
+    /// The lite topics in which a group has the most lag.
+    pub(crate) async fn lite_lag(
+        &self,
+        address: &str,
+        group: &str,
+    ) -> CachedAdminResponse<GetLiteGroupInfoResponseBody> {
+        let (broker, name) = (address.to_owned(), group.to_owned());
+        let ask = |admin: AdminClient| async move {
+            admin
+                .lite_group_info(&broker, &name, None, LITE_LAG_ROWS)
+                .await
+        };
+        let known = &self.cluster.lite_lags;
+        known.get(self, address, group, DETAIL_TTL, ask).await
     }
 
     /// The groups that consume a topic.

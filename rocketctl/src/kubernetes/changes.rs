@@ -84,8 +84,10 @@ fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -> OperatorD
 fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32> {
     let placement = |topic: &RocketTopic| {
         let (spec, status) = (&topic.spec, topic.status.as_ref()?);
-        let is_ordered = spec.message_type == Some(MessageType::Fifo)
-            || spec.cleanup_policy == Some(CleanupPolicy::Compaction);
+        let is_ordered = matches!(
+            spec.message_type,
+            Some(MessageType::Fifo | MessageType::Lite)
+        ) || spec.cleanup_policy == Some(CleanupPolicy::Compaction);
         let groups = status
             .broker_groups
             .as_ref()?

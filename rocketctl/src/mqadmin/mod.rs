@@ -12,6 +12,7 @@ mod consumer;
 mod controller;
 mod export;
 mod java;
+mod lite;
 mod message;
 mod namesrv;
 mod offset;
@@ -178,6 +179,7 @@ fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
         consumer::COMMANDS,
         offset::COMMANDS,
         message::COMMANDS,
+        lite::COMMANDS,
         produce::COMMANDS,
         namesrv::COMMANDS,
         controller::COMMANDS,
@@ -461,7 +463,7 @@ mod tests {
         }
     }
 
-    /// All commands of upstream's `MQAdminStartup`, 4.9.8 and 5.3.3.
+    /// All commands of upstream's `MQAdminStartup`, 4.9.8, 5.3.3 and 5.5.0.
     const UPSTREAM_COMMANDS: &str = "updateTopic updateTopicList deleteTopic updateSubGroup updateSubGroupList setConsumeMode deleteSubGroup updateBrokerConfig updateTopicPerm \
         topicRoute topicStatus topicClusterList addBroker removeBroker resetMasterFlushOffset brokerStatus queryMsgById queryMsgByKey queryMsgByUniqueKey queryMsgByOffset \
         queryMsgTraceById printMsg printMsgByQueue sendMsgStatus brokerConsumeStats producerConnection consumerConnection consumerProgress consumerStatus cloneGroupOffset \
@@ -471,7 +473,7 @@ mod tests {
         exportPopRecord haStatus getSyncStateSet getBrokerEpoch getControllerMetaData getControllerConfig updateControllerConfig electMaster cleanBrokerMetadata \
         dumpCompactionLog getColdDataFlowCtrInfo updateColdDataFlowCtrGroupConfig removeColdDataFlowCtrGroupConfig setCommitLogReadAheadMode createUser updateUser deleteUser \
         getUser listUser copyUser createAcl updateAcl deleteAcl getAcl listAcl copyAcl rocksDBConfigToJson checkRocksdbCqWriteProgress updateAclConfig deleteAclConfig \
-        clusterAclConfigVersion updateGlobalWhiteAddr";
+        clusterAclConfigVersion updateGlobalWhiteAddr getBrokerLiteInfo getParentTopicInfo getLiteTopicInfo getLiteClientInfo getLiteGroupInfo triggerLiteDispatch";
 
     #[test]
     fn every_command_of_upstream_is_here_or_refused_with_a_reason() {

@@ -231,3 +231,62 @@ fn quotas_are_set_changed_and_deleted_on_all_masters() {
     assert!(unknown.contains("there is no user nobody"), "{unknown}");
     c.0.fails(2, &words("quota set topic orders"));
 }
+
+#[test]
+fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
+    const OBJECTS: &str =
+        "{apiVersion: rocketcluster.io/v1alpha1, kind: RocketTopic, metadata: {name: chat},
+  spec: {cluster: demo, queues: 2, messageType: Lite, liteTopicExpirationMinutes: 60}}
+---
+{apiVersion: rocketcluster.io/v1alpha1, kind: RocketConsumerGroup, metadata: {name: agents},
+  spec: {cluster: demo, lite: {topic: chat, wildcard: true}}}";
+    let fixture = LocalClusterFixture::new();
+    let file = fixture.file_with("{mode: multi-master, nameServer: {replicas: 1}}", OBJECTS);
+    fixture.up(&file, &[]);
+    let cluster = TwoMasters(fixture);
+    let shows = |command: &str, text: &str| {
+        eventually_blocking(text, || {
+            let said = cluster.0.run(&words(command)).stdout;
+            let said = Vec::from_iter(self::text(&said).split_whitespace()).join(" ");
+            said.contains(text).then_some(()).ok_or(said)
+        });
+    };
+    shows(
+        "mqadmin getParentTopicInfo -p chat",
+        "broker-0 60 0 0 [agents] broker-1 60 0 0 [agents]",
+    );
+    // By their hashes, these are in the first and in the last of the four queues.
+    for (name, count, broker) in [("s2", 2, "broker-0"), ("s1", 3, "broker-1")] {
+        let info = format!("mqadmin getLiteTopicInfo -p chat -l {name}");
+        eventually_blocking("one owner", || {
+            let rows = cluster.json(&info);
+            let is_owner = |row: &&Value| row["shardingToBroker"] == true;
+            let owners = rows.as_object().unwrap().values().filter(is_owner);
+            owners.count() == 1 && rows[broker]["shardingToBroker"] == true
+        });
+        cluster.ok(&format!(
+            "send -t chat --lite-topic {name} -m hello -c {count}"
+        ));
+        shows(&info, &format!("{broker} 0 {count} "));
+    }
+    let group = "mqadmin getLiteGroupInfo -p chat -g agents";
+    shows(group, "Total Lag Count: 5");
+    shows(group, "UnconsumedTimestamp 1 s1 3 ");
+    shows(
+        &format!("{group} -l s1"),
+        "broker-0 - - - - broker-1 3 0 3 -",
+    );
+    shows(
+        "mqadmin getLiteClientInfo -p chat -g agents -c nobody",
+        "broker-1 N/A N/A N/A",
+    );
+    shows(
+        "mqadmin getBrokerLiteInfo -c demo -d",
+        r#"Group Meta: {"chat":["agents"]}"#,
+    );
+    shows(
+        "mqadmin triggerLiteDispatch -p chat -g agents",
+        "broker-1 dispatched",
+    );
+    assert_eq!(sum(&cluster.json("consumer list"), "lag"), 5);
+}

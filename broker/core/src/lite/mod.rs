@@ -741,6 +741,12 @@ impl LiteSubscriptionTable {
         found
     }
 
+    /// Whether a client of the group has subscribed to the lite topic by its name.
+    pub fn has_subscriber(&self, parent: &str, group: &str, name: &str) -> bool {
+        let table = self.table.lock();
+        (table.group(parent, group)).is_some_and(|group| group.subscribers.contains_key(name))
+    }
+
     /// What is known of a client.
     pub fn client(&self, parent: &str, group: &str, client: &str) -> Option<LiteClientInfo> {
         let (now, now_ms) = (self.clock.monotonic(), self.clock.now_ms());

@@ -45,7 +45,9 @@ pub use rocket_cluster::{
     MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, PullPolicy, RocketCluster,
     RocketClusterSpec, StorageSpec, VolumeRetentionPolicy,
 };
-pub use rocket_consumer_group::{RocketConsumerGroup, RocketConsumerGroupSpec};
+pub use rocket_consumer_group::{
+    LiteConsumerSpec, LiteSubscriptionModel, RocketConsumerGroup, RocketConsumerGroupSpec,
+};
 pub use rocket_topic::{
     CleanupPolicy, MessageType, OrderPlacement, RocketTopic, RocketTopicSpec, TopicPermission,
 };

@@ -4,6 +4,7 @@
 #![expect(unreachable_pub)]
 
 use kube::{CustomResource, KubeSchema};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::metadata_status::MetadataResourceStatus;
@@ -64,8 +65,46 @@ pub struct RocketConsumerGroupSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 65536))]
     pub retry_queues: Option<i32>,
+    /// Makes this a group of lite consumers. Without this field, brokers keep the lite settings
+    /// that the group has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lite: Option<LiteConsumerSpec>,
     /// Whether the group, its offsets, and its messages to be repeated are kept when this object is
     /// deleted.
     #[serde(default)]
     pub when_deleted: VolumeRetentionPolicy,
+}
+
+/// How the clients of a group consume lite topics.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct LiteConsumerSpec {
+    /// The parent of the lite topics: the name in RocketMQ of a topic with messageType Lite.
+    #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
+    pub topic: String,
+    /// What happens if several clients subscribe to one lite topic. Default: Shared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<LiteSubscriptionModel>,
+    /// Whether clients get the messages of all lite topics, without subscriptions.
+    #[serde(default)]
+    pub wildcard: bool,
+    /// Limit of the subscriptions of one client. Default: 2000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    pub max_subscriptions_per_client: Option<i32>,
+    /// Whether a client that takes an exclusive subscription over begins at the first message.
+    #[serde(default)]
+    pub reset_on_takeover: bool,
+    /// Whether the next subscriber begins at the first message after a client has unsubscribed.
+    #[serde(default)]
+    pub reset_on_unsubscribe: bool,
+}
+
+/// What happens if several clients of a group subscribe to one lite topic.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LiteSubscriptionModel {
+    /// Each message goes to one of them.
+    Shared,
+    /// The newest subscriber gets all messages, and the others lose their subscription.
+    Exclusive,
 }

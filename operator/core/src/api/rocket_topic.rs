@@ -39,6 +39,8 @@ use super::rocket_cluster::VolumeRetentionPolicy;
         .message("spec.cluster cannot be changed, because messages do not move to another cluster: create another RocketTopic"),
     validation = Rule::new("!has(self.cleanupPolicy) || !has(oldSelf.cleanupPolicy) || self.cleanupPolicy == oldSelf.cleanupPolicy").field_path(".cleanupPolicy")
         .message("spec.cleanupPolicy cannot be changed, because brokers set it when they create a topic: create another topic"),
+    validation = Rule::new("!has(self.liteTopicExpirationMinutes) || (has(self.messageType) && self.messageType == 'Lite')").field_path(".liteTopicExpirationMinutes")
+        .message("only lite topics expire: set spec.messageType to Lite, or remove this field"),
     validation = Rule::new("!has(self.topic) || !(self.topic.startsWith('%RETRY%') || self.topic.startsWith('%DLQ%'))").field_path(".topic")
         .message("topics that begin with %RETRY% or %DLQ% belong to consumer groups, and brokers create them: choose another name"),
     validation = Rule::new("!has(self.topic) || !(self.topic.startsWith('rmq_sys_') || self.topic.startsWith('RMQ_SYS_') || self.topic in ['TBW102', 'SCHEDULE_TOPIC_XXXX', 'BenchmarkTest', 'OFFSET_MOVED_EVENT', 'SELF_TEST_TOPIC', 'TRANS_CHECK_MAX_TIME_TOPIC'])").field_path(".topic")
@@ -61,13 +63,19 @@ pub struct RocketTopicSpec {
     /// What clients may do. Default: ReadWrite for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permission: Option<TopicPermission>,
-    /// The kind of messages, which 5.x clients and tools check.
+    /// The kind of messages, which 5.x clients and tools check. Lite makes the topic a parent of
+    /// lite topics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message_type: Option<MessageType>,
     /// Among which queues a message group of gRPC clients gets its own. A change moves most groups.
     /// Default: Cluster for a new topic; an existing one stays as it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order_placement: Option<OrderPlacement>,
+    /// A lite topic is removed so many minutes after its last message, even if that is unread. -1
+    /// keeps them all. Default: -1 for a new topic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = -1, max = 43200))]
+    pub lite_topic_expiration_minutes: Option<i32>,
     /// What happens to old messages. Default: Delete. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cleanup_policy: Option<CleanupPolicy>,
@@ -97,6 +105,7 @@ pub enum MessageType {
     Delay,
     Transaction,
     Mixed,
+    Lite,
 }
 
 /// Among which queues a message group gets its own.

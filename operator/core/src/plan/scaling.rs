@@ -49,7 +49,7 @@ pub struct TopicSummary {
     /// Queues to which clients may send.
     pub write_queues: i32,
     /// The order of each key's messages matters, and the key decides about the queue: the topic is
-    /// FIFO or compacted.
+    /// FIFO, a parent of lite topics, or compacted.
     pub ordered: bool,
     /// Of a static topic: its logical queues on this broker. Such a topic is never copied, because
     /// its queues are fixed.
@@ -73,6 +73,7 @@ impl From<&TopicConfig> for TopicSummary {
             write_queues: config.writable_queues(),
             ordered: config.order
                 || message_type.is_some_and(|kind| kind == FIFO)
+                || protocol::lite::is_parent(&config.attributes)
                 || policy.is_some_and(|policy| policy.eq_ignore_ascii_case(COMPACTION)),
             logical_queues: config
                 .mapping_detail

@@ -1,9 +1,13 @@
 //! Topics, consumer groups and users as brokers have them, and the fields that an object sets.
 
+use std::collections::BTreeMap;
+
 use protocol::body::{PolicyEntryInfo, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use protocol::constants::ORDER_PLACEMENT;
+use protocol::lite;
 use protocol::quota::Quota;
 
+use crate::api::{LiteConsumerSpec, LiteSubscriptionModel};
 use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
 
 /// Topics without the attribute have this cleanup policy.
@@ -24,6 +28,15 @@ impl BrokerMetadataEntry {
         match self {
             Self::Topic(topic) => Some(topic),
             _ => None,
+        }
+    }
+
+    /// The attributes of a topic or consumer group.
+    pub fn attributes(&self) -> Option<&BTreeMap<String, String>> {
+        match self {
+            Self::Topic(topic) => Some(&topic.attributes),
+            Self::ConsumerGroup(group) => Some(&group.attributes),
+            Self::User(_) => None,
         }
     }
 
@@ -107,6 +120,7 @@ pub(super) struct TopicPatch {
     pub(super) message_type: Option<&'static str>,
     pub(super) order_placement: Option<&'static str>,
     pub(super) cleanup_policy: Option<&'static str>,
+    pub(super) lite_expiration_minutes: Option<i32>,
     pub(super) quota: Option<Quota>,
 }
 
@@ -132,6 +146,10 @@ impl TopicPatch {
                 topic.attributes.insert(key.to_owned(), value.to_owned());
             }
         }
+        if let Some(minutes) = self.lite_expiration_minutes {
+            let key = lite::EXPIRATION.to_owned();
+            topic.attributes.insert(key, minutes.to_string());
+        }
         if let Some(quota) = self.quota {
             quota.write_attributes(&mut topic.attributes);
         }
@@ -146,10 +164,17 @@ pub(super) struct ConsumerGroupPatch {
     pub(super) ordered: Option<bool>,
     pub(super) max_retries: Option<i32>,
     pub(super) retry_queues: Option<i32>,
+    pub(super) lite: Option<LiteConsumerSpec>,
 }
 
 impl ConsumerGroupPatch {
-    fn apply(&self, group: SubscriptionGroupConfig) -> SubscriptionGroupConfig {
+    fn apply(&self, mut group: SubscriptionGroupConfig) -> SubscriptionGroupConfig {
+        for (key, value) in self.lite.iter().flat_map(lite_attributes) {
+            match value {
+                Some(value) => group.attributes.insert(key.to_owned(), value),
+                None => group.attributes.remove(key),
+            };
+        }
         SubscriptionGroupConfig {
             consume_enable: self.enabled.unwrap_or(group.consume_enable),
             consume_broadcast_enable: self.broadcasting.unwrap_or(group.consume_broadcast_enable),
@@ -159,6 +184,27 @@ impl ConsumerGroupPatch {
             ..group
         }
     }
+}
+
+/// The attributes of a group that `spec.lite` decides. Those with `None` are removed.
+fn lite_attributes(spec: &LiteConsumerSpec) -> [(&'static str, Option<String>); 6] {
+    let flag = |is_set: bool| is_set.then(|| true.to_string());
+    let model = spec.model.map(|model| match model {
+        LiteSubscriptionModel::Shared => lite::SHARED,
+        LiteSubscriptionModel::Exclusive => lite::EXCLUSIVE,
+    });
+    let quota = spec.max_subscriptions_per_client;
+    [
+        (lite::BIND_TOPIC, Some(spec.topic.clone())),
+        (lite::SUB_MODEL, model.map(str::to_owned)),
+        (lite::WILDCARD, flag(spec.wildcard)),
+        (lite::CLIENT_QUOTA, quota.map(|n| n.to_string())),
+        (lite::RESET_OFFSET_EXCLUSIVE, flag(spec.reset_on_takeover)),
+        (
+            lite::RESET_OFFSET_UNSUBSCRIBE,
+            flag(spec.reset_on_unsubscribe),
+        ),
+    ]
 }
 
 #[derive(Clone, Debug, PartialEq)]

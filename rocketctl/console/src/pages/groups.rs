@@ -1,6 +1,7 @@
 //! Consumer groups: their members, and how far they are behind.
 
 use admin::{ConsumeProgress, GroupDescription, QueueProgressRow, UnresponsiveBrokers};
+use protocol::body::GetLiteGroupInfoResponseBody;
 use serde::Serialize;
 
 use super::topics::{SMALL_BACKLOG, percent};
@@ -51,6 +52,8 @@ pub(crate) struct ConsumerGroupDetailPage {
     pub(crate) trend: Vec<(i64, i64)>,
     #[serde(flatten)]
     pub(crate) group: GroupDescription,
+    /// `None` unless it is a group of lite consumers.
+    pub(crate) lite: Option<GetLiteGroupInfoResponseBody>,
 }
 
 /// The queues of a group. `progress`: of each broker.
@@ -84,8 +87,14 @@ pub(crate) fn lag(progress: &[&CachedAdminResponse<ConsumeProgress>]) -> Consume
         return ConsumerGroupLagSummary::default();
     };
     let queues = queues(progress.iter().copied());
-    let lag: i64 = queues.iter().map(|queue| queue.lag).sum();
-    let waits: Option<Vec<i64>> = queues.iter().map(|queue| queue.lag_ms).collect();
+    let behind = |progress: &ConsumeProgress| admin::consumer_lag(&progress.stats);
+    let lag: i64 = now.iter().copied().map(behind).sum();
+    let of_lite_topics = now.iter().filter_map(|now| now.stats.lite_lag_ms).map(Some);
+    let waits = queues
+        .iter()
+        .map(|queue| queue.lag_ms)
+        .chain(of_lite_topics);
+    let waits: Option<Vec<i64>> = waits.collect();
     let consumed = |progress: &ConsumeProgress| -> i64 {
         progress
             .stats
@@ -94,7 +103,6 @@ pub(crate) fn lag(progress: &[&CachedAdminResponse<ConsumeProgress>]) -> Consume
             .map(|offset| offset.consumer_offset)
             .sum()
     };
-    let behind = |progress: &ConsumeProgress| admin::consumer_lag(&progress.stats);
     let change = |figure: &dyn Fn(&ConsumeProgress) -> i64| -> Option<f64> {
         progress
             .iter()

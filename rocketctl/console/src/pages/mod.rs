@@ -5,6 +5,7 @@ pub(crate) mod clients;
 pub(crate) mod cluster;
 
 pub(crate) mod groups;
+pub(crate) mod lite;
 pub(crate) mod messages;
 pub(crate) mod pending;
 pub(crate) mod topics;

@@ -6,6 +6,7 @@ use admin::UnresponsiveBrokers;
 use protocol::body::{MessageQueue, TopicConfig, TopicStatsTable};
 use serde::Serialize;
 
+use super::lite::ParentTopicSummary;
 use super::{Pagination, TopicKind, rate};
 use crate::cache::{CachedAdminResponse, missing_brokers};
 
@@ -56,6 +57,8 @@ pub(crate) struct TopicDetailPage {
     /// Topic has a name like a retry topic or one of the brokers' own, which nobody should send to
     /// by hand.
     pub(crate) sendable: bool,
+    /// `None` unless the topic is a parent of lite topics.
+    pub(crate) lite: Option<ParentTopicSummary>,
 }
 
 /// The settings of a topic on one broker.

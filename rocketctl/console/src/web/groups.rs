@@ -9,11 +9,11 @@ use futures::future::join_all;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
-use super::check_name;
 use super::locale::DisplayLocale;
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
+use super::{check_name, lite};
 use crate::cache::{AdminResponseCacheReader, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
@@ -100,6 +100,7 @@ async fn page(
         }
         snapshot.masters.insert(broker, address);
     }
+    let lite = lite::group_lag(cache, name, &snapshot).await;
     let group = snapshot
         .describe(
             |broker, client| async move {
@@ -121,6 +122,7 @@ async fn page(
         trend: cache.trend(name.to_owned(), lag.lag),
         lag,
         group,
+        lite,
     })
 }
 

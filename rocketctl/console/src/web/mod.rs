@@ -4,6 +4,7 @@
 
 mod dead_letters;
 mod groups;
+mod lite;
 mod locale;
 mod messages;
 mod mutation;

@@ -1,6 +1,6 @@
 //! The pages about topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
     AdminClient, OrderConfUpdate, TopicChangeReport, publish_queues, route_brokers,
@@ -13,9 +13,9 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicSt
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
-use super::check_name;
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
+use super::{check_name, lite};
 use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::{TopicKind, topics};
 
@@ -160,6 +160,9 @@ async fn page(
     }
     let queues = topics::queues(&stats, &behind);
     let kind = TopicKind::of(name);
+    let lite = lite::parent(cache, name, &configs, visit.get("lite")).await;
+    let bound = lite.iter().flat_map(|lite| lite.groups.clone());
+    let groups = BTreeSet::from_iter(groups.into_iter().chain(bound));
     Ok(topics::TopicDetailPage {
         name: name.to_owned(),
         kind,
@@ -173,6 +176,7 @@ async fn page(
         groups: groups.into_iter().collect(),
         group,
         sendable: kind == TopicKind::Normal,
+        lite,
     })
 }
 
@@ -284,8 +288,8 @@ pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
         .show(&change.visit);
     }
     let kind = change.get("type");
-    let attributes =
-        matches!(kind, "FIFO" | "DELAY" | "TRANSACTION").then(|| format!("+message.type={kind}"));
+    let attributes = matches!(kind, "FIFO" | "DELAY" | "TRANSACTION" | "LITE")
+        .then(|| format!("+message.type={kind}"));
     let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
     let admin = change.visit.cluster.admin();
     let report = admin.apply_topic(
@@ -364,16 +368,32 @@ pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationReques
     };
     let queues = publish_queues(&route, &name);
     let now = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
-    let Some((queue, address)) =
-        queues.get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
-    else {
-        return ConsolePageError::bad_request("No master has a writable queue for this topic.")
-            .show(&change.visit);
+    let chosen = match change.get("lite") {
+        "" => queues
+            .get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
+            .ok_or_else(|| "No master has a writable queue for this topic.".to_owned()),
+        name => (change
+            .visit
+            .cluster
+            .admin()
+            .lite_topic_queue(&queues, name)
+            .await)
+            .map_err(|error| error.to_string())
+            .and_then(|queue| {
+                queue.ok_or_else(|| {
+                    format!("The broker of the lite topic {name} takes no messages now.")
+                })
+            }),
+    };
+    let (queue, address) = match chosen {
+        Ok(chosen) => chosen,
+        Err(why) => return ConsolePageError::bad_request(why).show(&change.visit),
     };
     let mut properties = Vec::new();
     for (name, value) in [
         (property::TAGS, change.get("tag")),
         (property::KEYS, change.get("keys")),
+        (protocol::lite::LITE_TOPIC_PROPERTY, change.get("lite")),
     ] {
         if !value.is_empty() {
             push_property(&mut properties, name, value.as_bytes());

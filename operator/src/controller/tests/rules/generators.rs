@@ -104,8 +104,9 @@ const TOPIC: FieldGenerators = &[
     ("topic", r#"[null, "NAME"]"#),
     ("queues", "[1, 4]"),
     ("permission", r#"["ReadWrite", "ReadOnly"]"#),
-    ("messageType", r#"["Normal", "FIFO"]"#),
     ("orderPlacement", r#"["Cluster", "Broker"]"#),
+    ("messageType", r#"["Normal", "FIFO", "Lite"]"#),
+    ("liteTopicExpirationMinutes", "[null, 60]"),
     ("cleanupPolicy", r#"["Delete", "Compaction"]"#),
     ("quota", QUOTAS),
     ("whenDeleted", r#"["Retain", "Delete"]"#),
@@ -120,6 +121,8 @@ const CONSUMER_GROUP: FieldGenerators = &[
     ("ordered", "[true, false]"),
     ("maxRetries", "[null, 3]"),
     ("retryQueues", "[null, 2]"),
+    ("lite", r#"[null, {"topic": "orders", "wildcard": true}, {"topic": "orders", "model": "Exclusive",
+        "maxSubscriptionsPerClient": 5, "resetOnTakeover": true, "resetOnUnsubscribe": true}]"#),
     ("whenDeleted", r#"["Retain", "Delete"]"#),
 ];
 

@@ -1,0 +1,183 @@
+//! The lag of a group of lite consumers (upstream `LiteConsumerLagCalculator`).
+//!
+//! A lite topic counts if the group has an offset in it, subscribes to it, or is a wildcard group.
+//! Nothing is kept between two calls: each walks through the lite topics of the parent.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use broker_core::BrokerState;
+use protocol::body::LiteLagInfo;
+use protocol::lite::{LiteGroupAttributes, parse_queue_name};
+use store::LightQueueInfo;
+
+/// Lite topics that are listed at once. Sends wait meanwhile.
+const PAGE_SIZE: usize = 1_024;
+/// Least length of the two rankings in which the oldest message is looked for.
+const MIN_RANKED: usize = 8;
+
+/// What a group has not acknowledged in its lite topics.
+#[derive(Debug, Default)]
+pub(crate) struct LiteGroupLag {
+    pub(crate) parent: String,
+    /// All such messages.
+    pub(crate) messages: i64,
+    /// Those of them that are on lease.
+    pub(crate) in_flight: i64,
+    /// The lite topics with the most of them, in descending order.
+    pub(crate) largest: Vec<LiteLagInfo>,
+    /// The lite topics with the oldest of them, beginning with the oldest. Reading a message of
+    /// every lite topic would take too long, so these are chosen among the largest and among those
+    /// that have been idle longest.
+    pub(crate) oldest: Vec<LiteLagInfo>,
+}
+
+impl LiteGroupLag {
+    /// Returns `None` unless the group is bound to a parent. The rankings have at least `ranked`
+    /// rows, if so many lite topics have lag. Reads up to twice as many messages, so it may block.
+    pub(crate) fn of(broker: &BrokerState, group: &str, ranked: usize) -> Option<Self> {
+        let settings = broker.metadata.groups.find(group)?;
+        let attributes = LiteGroupAttributes::of(&settings.attributes)?;
+        let mut lag = Self {
+            parent: attributes.parent.to_owned(),
+            ..Self::default()
+        };
+        let ranked = ranked.max(MIN_RANKED);
+        let (mut largest, mut idlest) = (BinaryHeap::new(), BinaryHeap::new());
+        for (queue, info) in lite_queues(broker, attributes.parent) {
+            let first = first_unacknowledged(broker, group, &attributes, &queue, info);
+            let Some(first) = first.filter(|first| *first < info.max_offset) else {
+                continue;
+            };
+            let count = info.max_offset - first;
+            lag.messages += count;
+            lag.in_flight += in_flight(broker, group, &queue).min(count);
+            let row = (queue, first, count);
+            keep_smallest(&mut largest, ranked, Reverse(count), &row);
+            keep_smallest(&mut idlest, ranked, info.last_store_timestamp, &row);
+        }
+        let describe = |(queue, first, lag_count): (String, i64, i64)| LiteLagInfo {
+            lite_topic: parse_queue_name(&queue).map_or("", |(_, name)| name).into(),
+            lag_count,
+            earliest_unconsumed_timestamp: (broker.store.store_time_at(&queue, 0, first))
+                .unwrap_or(-1),
+        };
+        let largest = largest.into_sorted_vec().into_iter();
+        lag.largest = largest.map(|(_, row)| describe(row)).collect();
+        lag.oldest = idlest.into_iter().map(|(_, row)| describe(row)).collect();
+        lag.oldest.extend_from_slice(&lag.largest);
+        lag.oldest
+            .retain(|row| row.earliest_unconsumed_timestamp > 0);
+        lag.oldest
+            .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
+        lag.oldest.dedup();
+        Some(lag)
+    }
+
+    /// The store time of the first message in [`Self::oldest`], in ms since 1970.
+    pub(crate) fn earliest_ms(&self) -> Option<i64> {
+        Some(self.oldest.first()?.earliest_unconsumed_timestamp)
+    }
+
+    /// The age of that message in ms; 0 if there is none.
+    pub(crate) fn age_ms(&self, now_ms: i64) -> i64 {
+        self.earliest_ms().map_or(0, |at| (now_ms - at).max(0))
+    }
+}
+
+/// Whether the group is bound to this topic.
+pub(crate) fn is_parent_of(broker: &BrokerState, group: &str, topic: &str) -> bool {
+    bound_parent(broker, group).is_some_and(|parent| parent == topic)
+}
+
+/// The topic to which the group is bound.
+pub(crate) fn bound_parent(broker: &BrokerState, group: &str) -> Option<String> {
+    let settings = broker.metadata.groups.find(group)?;
+    Some(
+        LiteGroupAttributes::of(&settings.attributes)?
+            .parent
+            .to_owned(),
+    )
+}
+
+/// The number of messages in the lite topics of a parent that count for no group.
+pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
+    let table = &broker.metadata.groups;
+    let groups = Vec::from_iter(table.names().iter().filter_map(|name| table.find(name)));
+    let bound: Vec<_> = groups
+        .iter()
+        .filter_map(|group| {
+            Some((
+                &group.group_name,
+                LiteGroupAttributes::of(&group.attributes)?,
+            ))
+        })
+        .filter(|(_, attributes)| attributes.parent == parent)
+        .collect();
+    let is_unclaimed = |(queue, info): &(String, LightQueueInfo)| {
+        bound.iter().all(|(group, attributes)| {
+            first_unacknowledged(broker, group, attributes, queue, *info).is_none()
+        })
+    };
+    lite_queues(broker, parent)
+        .filter(is_unclaimed)
+        .map(|(_, info)| info.max_offset - info.min_offset)
+        .sum()
+}
+
+/// The offset of the first stored message that a group has not acknowledged in the queue of a lite
+/// topic; `None` if that does not count for the group.
+pub(crate) fn first_unacknowledged(
+    broker: &BrokerState,
+    group: &str,
+    attributes: &LiteGroupAttributes<'_>,
+    queue: &str,
+    info: LightQueueInfo,
+) -> Option<i64> {
+    let committed = broker.metadata.offsets.query(group, queue, 0);
+    let (parent, name) = parse_queue_name(queue)?;
+    let counts = committed.is_some()
+        || attributes.is_wildcard
+        || broker.lite.has_subscriber(parent, group, name);
+    counts.then(|| {
+        committed
+            .unwrap_or(0)
+            .max(info.min_offset)
+            .min(info.max_offset)
+    })
+}
+
+fn lite_queues<'a>(
+    broker: &'a BrokerState,
+    parent: &'a str,
+) -> impl Iterator<Item = (String, LightQueueInfo)> + 'a {
+    let mut cursor = Some(0);
+    let pages = std::iter::from_fn(move || {
+        let (page, next) = broker.store.light_queue_page(parent, cursor?, PAGE_SIZE);
+        cursor = next;
+        Some(page)
+    });
+    pages.flatten()
+}
+
+fn in_flight(broker: &BrokerState, group: &str, queue: &str) -> i64 {
+    let leased = broker.leases.find(group, queue).and_then(|leases| {
+        let book = leases.lock()?;
+        Some(book.queues.values().map(|queue| queue.messages()).sum())
+    });
+    leased.map_or(0, u64::cast_signed)
+}
+
+/// Adds a row to the `limit` rows with the smallest keys, if it belongs to them.
+fn keep_smallest<K: Ord, R: Ord + Clone>(
+    kept: &mut BinaryHeap<(K, R)>,
+    limit: usize,
+    key: K,
+    row: &R,
+) {
+    if kept.len() < limit {
+        kept.push((key, row.clone()));
+    } else if let Some(mut last) = kept.peek_mut().filter(|last| key < last.0) {
+        *last = (key, row.clone());
+    }
+}

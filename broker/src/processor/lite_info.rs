@@ -1,0 +1,247 @@
+//! What tools ask about lite topics (upstream `LiteManagerProcessor`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::Topic;
+use protocol::body::*;
+use protocol::header::*;
+use protocol::lite::{self, LiteGroupAttributes};
+use protocol::{RemotingCommand, response_code};
+
+use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
+use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, first_unacknowledged};
+use crate::messaging::pop_request::topic_of;
+
+/// Subscriptions in a response to GET_LITE_CLIENT_INFO, if the request has no limit.
+const DEFAULT_SUBSCRIPTIONS: i32 = 1_000;
+/// Most subscriptions in such a response.
+const MAX_SUBSCRIPTIONS: i32 = 10_000;
+/// Most rows in a ranking of GET_LITE_GROUP_INFO. Each may read a message from disk.
+const MAX_TOP_K: i32 = 1_000;
+
+/// GET_BROKER_LITE_INFO (200074).
+pub(crate) fn get_broker_lite_info(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let topics = broker.metadata.topics.table();
+    let parents = topics.iter().filter(|topic| is_parent(topic));
+    let leases = broker.leases.all();
+    let leased = leases.iter().map(|leases| &leases.topic);
+    let leased = leased.filter(|queue| lite::parse_queue_name(queue).is_some());
+    let light_queues = broker.store.light_queue_count();
+    ok_json(&GetBrokerLiteInfoResponseBody {
+        store_type: "default".to_owned(),
+        max_lmq_num: broker.node.config().max_lmq_consume_queue_num,
+        current_lmq_num: int(light_queues),
+        lite_subscription_count: int(broker.lite.len()),
+        order_info_count: int(leased.count()),
+        cq_table_size: int(topics.len() + light_queues),
+        offset_table_size: int(broker.metadata.offsets.light_offset_count()),
+        event_map_size: int(broker.lite.ready_len()),
+        topic_meta: parents
+            .map(|topic| (topic.name().to_owned(), expiration_minutes(topic)))
+            .collect(),
+        group_meta: groups_by_parent(broker),
+    })
+}
+
+/// GET_PARENT_TOPIC_INFO (200075).
+pub(crate) fn get_parent_topic_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let GetParentTopicInfoRequestHeader { topic } = request.header()?;
+    ok_json(&GetParentTopicInfoResponseBody {
+        ttl: expiration_minutes(&*parent(broker, &topic)?),
+        groups: groups_by_parent(broker).remove(&topic).unwrap_or_default(),
+        lmq_num: int(broker.store.light_queue_count()),
+        lite_topic_count: int(broker.store.lite_queue_count(&topic)),
+        topic,
+    })
+}
+
+/// GET_LITE_TOPIC_INFO (200076).
+pub(crate) fn get_lite_topic_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let header: GetLiteTopicInfoRequestHeader = request.header()?;
+    let (name, topic) = (&header.lite_topic, parent(broker, &header.parent_topic)?);
+    let queue = broker
+        .store
+        .light_queue(&lite::queue_name(topic.name(), name));
+    let subscribers = broker.lite.subscribers(topic.name(), name).into_iter();
+    let queues = topic.placement.as_ref().and_then(|p| p.queues.as_ref());
+    let owner = queues.and_then(|queues| queues.owner(name));
+    ok_json(&GetLiteTopicInfoResponseBody {
+        subscriber: subscribers
+            .map(|(group, client_id)| ClientGroup { client_id, group })
+            .collect(),
+        topic_offset: queue.map_or_else(TopicOffset::default, |queue| TopicOffset {
+            last_update_timestamp: queue.last_store_timestamp,
+            max_offset: queue.max_offset,
+            min_offset: queue.min_offset,
+        }),
+        sharding_to_broker: owner.is_some_and(|(group, _)| group == broker.node.name()),
+        parent_topic: header.parent_topic,
+        lite_topic: header.lite_topic,
+    })
+}
+
+/// GET_LITE_CLIENT_INFO (200077).
+pub(crate) fn get_lite_client_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let header: GetLiteClientInfoRequestHeader = request.header()?;
+    let (topic, group) = (&header.parent_topic, &header.group);
+    parent(broker, topic)?;
+    if with_bound_group(broker, group, |bound| bound.parent != topic)? {
+        let remark = format!("the group {group} is bound to another topic than {topic}");
+        return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
+    }
+    let limit = header.max_count.unwrap_or(DEFAULT_SUBSCRIPTIONS);
+    let client = broker.lite.client(topic, group, &header.client_id);
+    let client = client.as_ref();
+    let names = client.iter().flat_map(|client| &client.lite_topics);
+    ok_json(&GetLiteClientInfoResponseBody {
+        last_access_time: client.map_or(-1, |client| client.last_access_ms),
+        last_consume_time: client.and_then(|c| c.last_consume_ms).unwrap_or(0),
+        lite_topic_count: client.map_or(-1, |client| int(client.lite_topics.len())),
+        lite_topic_set: names
+            .take(rows(limit, MAX_SUBSCRIPTIONS))
+            .map(|name| lite::queue_name(topic, name))
+            .collect(),
+        parent_topic: header.parent_topic,
+        group: header.group,
+        client_id: header.client_id,
+    })
+}
+
+/// GET_LITE_GROUP_INFO (200078). Reads timestamps of messages, so it may block.
+pub(crate) fn get_lite_group_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let header: GetLiteGroupInfoRequestHeader = request.header()?;
+    let group = &header.group;
+    let name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
+    let body = with_bound_group(broker, group, |bound| GetLiteGroupInfoResponseBody {
+        group: group.clone(),
+        parent_topic: bound.parent.to_owned(),
+        lite_topic: name.cloned(),
+        ..match name {
+            Some(name) => lag_in_one(broker, group, &bound, name),
+            None => lag_in_all(broker, group, rows(header.top_k.unwrap_or(0), MAX_TOP_K)),
+        }
+    })?;
+    ok_json(&body)
+}
+
+fn lag_in_all(broker: &BrokerState, group: &str, top_k: usize) -> GetLiteGroupInfoResponseBody {
+    let lag = LiteGroupLag::of(broker, group, top_k).unwrap_or_default();
+    GetLiteGroupInfoResponseBody {
+        earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
+        total_lag_count: lag.messages,
+        lag_count_top_k: lag.largest.into_iter().take(top_k).collect(),
+        lag_timestamp_top_k: lag.oldest.into_iter().take(top_k).collect(),
+        ..GetLiteGroupInfoResponseBody::default()
+    }
+}
+
+fn lag_in_one(
+    broker: &BrokerState,
+    group: &str,
+    bound: &LiteGroupAttributes<'_>,
+    name: &str,
+) -> GetLiteGroupInfoResponseBody {
+    let queue = lite::queue_name(bound.parent, name);
+    let time_at = |offset| broker.store.store_time_at(&queue, 0, offset);
+    let info = broker.store.light_queue(&queue);
+    let offsets = info.and_then(|info| {
+        let first = first_unacknowledged(broker, group, bound, &queue, info)?;
+        Some(OffsetWrapper {
+            broker_offset: info.max_offset,
+            consumer_offset: first,
+            last_timestamp: time_at(first - 1).unwrap_or(0),
+            pull_offset: None,
+        })
+    });
+    let behind = offsets.as_ref().filter(|offsets| offsets.lag() > 0);
+    GetLiteGroupInfoResponseBody {
+        earliest_unconsumed_timestamp: behind
+            .and_then(|offsets| time_at(offsets.consumer_offset))
+            .unwrap_or(-1),
+        total_lag_count: info.map_or(-1, |_| behind.map_or(0, OffsetWrapper::lag)),
+        lite_topic_offset_wrapper: offsets,
+        ..GetLiteGroupInfoResponseBody::default()
+    }
+}
+
+/// TRIGGER_LITE_DISPATCH (200079).
+pub(crate) fn trigger_lite_dispatch(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
+    let TriggerLiteDispatchRequestHeader { group, client_id } = request.header()?;
+    let client = client_id.as_deref().filter(|id| !id.is_empty());
+    with_bound_group(broker, &group, |bound| {
+        broker.dispatch_lite(bound.parent, &group, client);
+    })?;
+    ok()
+}
+
+fn is_parent(topic: &Topic) -> bool {
+    lite::is_parent(&topic.config.attributes)
+}
+
+fn parent(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> {
+    let topic = Some(topic_of(broker, name)?).filter(|topic| is_parent(topic));
+    topic.ok_or_else(|| {
+        let remark = format!("the topic {name} has no lite topics: its message.type is not LITE");
+        RequestError::new(response_code::INVALID_PARAMETER, remark)
+    })
+}
+
+fn with_bound_group<T>(
+    broker: &BrokerState,
+    group: &str,
+    read: impl FnOnce(LiteGroupAttributes<'_>) -> T,
+) -> Result<T, RequestError> {
+    let settings = broker.metadata.groups.find(group).ok_or_else(|| {
+        let remark = format!("the group {group} does not exist");
+        RequestError::new(response_code::SUBSCRIPTION_GROUP_NOT_EXIST, remark)
+    })?;
+    let bound = LiteGroupAttributes::of(&settings.attributes).ok_or_else(|| {
+        let remark = format!("the group {group} has no attribute {}", lite::BIND_TOPIC);
+        RequestError::new(response_code::INVALID_PARAMETER, remark)
+    })?;
+    Ok(read(bound))
+}
+
+fn groups_by_parent(broker: &BrokerState) -> BTreeMap<String, BTreeSet<String>> {
+    let mut groups: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for group in broker.metadata.groups.names() {
+        if let Some(parent) = bound_parent(broker, &group) {
+            groups.entry(parent).or_default().insert(group);
+        }
+    }
+    groups
+}
+
+fn expiration_minutes(topic: &Topic) -> i32 {
+    lite::expiration(&topic.config.attributes).map_or(-1, |time| int(time.as_secs() / 60))
+}
+
+/// A count as Java's `int`.
+fn int(count: impl TryInto<i32>) -> i32 {
+    count.try_into().unwrap_or(i32::MAX)
+}
+
+/// The number of rows for a request that asks for `wanted`.
+fn rows(wanted: i32, most: i32) -> usize {
+    usize::try_from(wanted.min(most)).unwrap_or(0)
+}

@@ -1,0 +1,166 @@
+//! Lite topics on one broker (RocketMQ 5.5).
+//!
+//! A broker refuses these requests if the topic is not of the type `LITE`, or if the group is not
+//! bound to it.
+
+use protocol::body::*;
+use protocol::header::*;
+use protocol::{RemotingCommand, request_code};
+
+use crate::client::{AdminClient, request};
+use crate::error::Result;
+
+impl AdminClient {
+    /// Counts of all lite topics and subscriptions.
+    pub async fn broker_lite_info(&self, broker: &str) -> Result<GetBrokerLiteInfoResponseBody> {
+        let request = RemotingCommand::request(request_code::GET_BROKER_LITE_INFO);
+        self.json(broker, request).await
+    }
+
+    /// The number of a parent's lite topics, their expiration, and the groups that are bound to it.
+    pub async fn parent_topic_info(
+        &self,
+        broker: &str,
+        topic: &str,
+    ) -> Result<GetParentTopicInfoResponseBody> {
+        let header = GetParentTopicInfoRequestHeader {
+            topic: topic.to_owned(),
+        };
+        let request = request(request_code::GET_PARENT_TOPIC_INFO, &header);
+        self.json(broker, request).await
+    }
+
+    /// The offsets and subscribers of a lite topic.
+    pub async fn lite_topic_info(
+        &self,
+        broker: &str,
+        parent: &str,
+        lite_topic: &str,
+    ) -> Result<GetLiteTopicInfoResponseBody> {
+        let header = GetLiteTopicInfoRequestHeader {
+            parent_topic: parent.to_owned(),
+            lite_topic: lite_topic.to_owned(),
+        };
+        let request = request(request_code::GET_LITE_TOPIC_INFO, &header);
+        self.json(broker, request).await
+    }
+
+    /// The first of a parent's `queues`, each with its master's address, that is on the broker of a
+    /// lite topic. Elsewhere its messages would not keep their order. `None` if there is none.
+    pub async fn lite_topic_queue<'a>(
+        &self,
+        queues: &'a [(MessageQueue, String)],
+        lite_topic: &str,
+    ) -> Result<Option<&'a (MessageQueue, String)>> {
+        let mut failure = None;
+        for of_broker in queues.chunk_by(|a, b| a.1 == b.1) {
+            let (queue, address) = &of_broker[0];
+            match self
+                .lite_topic_info(address, &queue.topic, lite_topic)
+                .await
+            {
+                Ok(info) if info.sharding_to_broker => return Ok(of_broker.first()),
+                Ok(_) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(None), Err)
+    }
+
+    /// The subscriptions of a client.
+    pub async fn lite_client_info(
+        &self,
+        broker: &str,
+        header: &GetLiteClientInfoRequestHeader,
+    ) -> Result<GetLiteClientInfoResponseBody> {
+        let request = request(request_code::GET_LITE_CLIENT_INFO, header);
+        self.json(broker, request).await
+    }
+
+    /// The lag of a group in one lite topic, or in all with lists of the `top_k` worst.
+    pub async fn lite_group_info(
+        &self,
+        broker: &str,
+        group: &str,
+        lite_topic: Option<&str>,
+        top_k: i32,
+    ) -> Result<GetLiteGroupInfoResponseBody> {
+        let header = GetLiteGroupInfoRequestHeader {
+            group: group.to_owned(),
+            lite_topic: lite_topic.map(str::to_owned),
+            top_k: Some(top_k),
+        };
+        let request = request(request_code::GET_LITE_GROUP_INFO, &header);
+        self.json(broker, request).await
+    }
+
+    /// Makes the broker look at all subscriptions of a group, or of one client, for messages.
+    pub async fn trigger_lite_dispatch(
+        &self,
+        broker: &str,
+        group: &str,
+        client_id: Option<&str>,
+    ) -> Result<()> {
+        let header = TriggerLiteDispatchRequestHeader {
+            group: group.to_owned(),
+            client_id: client_id.map(str::to_owned),
+        };
+        let request = request(request_code::TRIGGER_LITE_DISPATCH, &header);
+        self.call_unit(broker, request).await
+    }
+}
+
+/// The lag of a group on several brokers. The lists have the rows of all, in their order.
+pub fn merge_lite_lag<'a>(
+    brokers: impl IntoIterator<Item = &'a GetLiteGroupInfoResponseBody>,
+) -> GetLiteGroupInfoResponseBody {
+    let mut all = GetLiteGroupInfoResponseBody::default();
+    let mut times = Vec::new();
+    for one in brokers {
+        all.group.clone_from(&one.group);
+        all.parent_topic.clone_from(&one.parent_topic);
+        all.total_lag_count += one.total_lag_count.max(0);
+        times.push(one.earliest_unconsumed_timestamp);
+        all.lag_count_top_k.extend_from_slice(&one.lag_count_top_k);
+        all.lag_timestamp_top_k
+            .extend_from_slice(&one.lag_timestamp_top_k);
+    }
+    all.earliest_unconsumed_timestamp = times.into_iter().filter(|ms| *ms > 0).min().unwrap_or(-1);
+    all.lag_count_top_k
+        .sort_by_key(|row| std::cmp::Reverse(row.lag_count));
+    all.lag_timestamp_top_k
+        .sort_by_key(|row| row.earliest_unconsumed_timestamp);
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_of_brokers_is_added_and_unknown_values_are_left_out() {
+        let broker = |name: &str, lag_count, at| {
+            let row = LiteLagInfo {
+                lite_topic: name.to_owned(),
+                lag_count,
+                earliest_unconsumed_timestamp: at,
+            };
+            let rows = Vec::from_iter((lag_count > 0).then_some(row));
+            GetLiteGroupInfoResponseBody {
+                total_lag_count: lag_count,
+                earliest_unconsumed_timestamp: at,
+                lag_count_top_k: rows.clone(),
+                lag_timestamp_top_k: rows,
+                ..GetLiteGroupInfoResponseBody::default()
+            }
+        };
+        let all = merge_lite_lag(&[broker("a", 2, 10), broker("", -1, -1), broker("b", 5, 20)]);
+        assert_eq!(
+            (all.total_lag_count, all.earliest_unconsumed_timestamp),
+            (7, 10)
+        );
+        assert_eq!(all.lag_count_top_k[0].lite_topic, "b");
+        assert_eq!(all.lag_timestamp_top_k[0].lite_topic, "a");
+        assert_eq!(merge_lite_lag(&[]).earliest_unconsumed_timestamp, -1);
+    }
+}

@@ -1,0 +1,65 @@
+//! The lite topics of a parent topic.
+
+use std::collections::BTreeSet;
+
+use protocol::body::{GetLiteTopicInfoResponseBody, GetParentTopicInfoResponseBody};
+use serde::Serialize;
+
+/// The lite topics of a parent on all its brokers.
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ParentTopicSummary {
+    /// `None` if a broker has not answered.
+    pub(crate) count: Option<i64>,
+    /// The shortest time after which a broker removes an idle lite topic; `None` for never.
+    pub(crate) expiration_ms: Option<i64>,
+    /// The consumer groups that are bound to the parent.
+    pub(crate) groups: BTreeSet<String>,
+    /// The lite topic that the user looks for, on each broker.
+    pub(crate) found: Vec<LiteTopicRow>,
+}
+
+/// A lite topic on one broker.
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LiteTopicRow {
+    pub(crate) broker: String,
+    /// `None` if the broker has not answered.
+    pub(crate) info: Option<GetLiteTopicInfoResponseBody>,
+}
+
+/// `brokers`: the response of each broker of the parent.
+pub(crate) fn summary(
+    brokers: &[Option<&GetParentTopicInfoResponseBody>],
+    found: Vec<LiteTopicRow>,
+) -> ParentTopicSummary {
+    let known = || brokers.iter().flatten();
+    let minutes = known().map(|info| info.ttl).filter(|ttl| *ttl > 0).min();
+    ParentTopicSummary {
+        count: (brokers.iter())
+            .map(|info| info.map(|info| i64::from(info.lite_topic_count)))
+            .sum(),
+        expiration_ms: minutes.map(|minutes| i64::from(minutes) * 60_000),
+        groups: known().flat_map(|info| info.groups.clone()).collect(),
+        found,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_broker_makes_the_count_unknown() {
+        let broker = |ttl| GetParentTopicInfoResponseBody {
+            ttl,
+            lite_topic_count: 3,
+            ..GetParentTopicInfoResponseBody::default()
+        };
+        let (never, hourly) = (broker(-1), broker(60));
+        let both = summary(&[Some(&never), Some(&hourly)], Vec::new());
+        assert_eq!((both.count, both.expiration_ms), (Some(6), Some(3_600_000)));
+        let one = summary(&[Some(&never), None], Vec::new());
+        assert_eq!((one.count, one.expiration_ms), (None, None));
+    }
+}

@@ -1,0 +1,330 @@
+//! Commands for lite topics, with the output of version 5.5.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use admin::{merge_lite_lag, route_brokers};
+use anyhow::{Context as _, Result};
+use protocol::body::{GetLiteGroupInfoResponseBody, LiteLagInfo};
+use protocol::header::GetLiteClientInfoRequestHeader;
+use serde_json::{Value, json};
+
+use super::{
+    BROKER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, flag, java, required, value,
+};
+use crate::output::sanitize;
+
+const PARENT: MqadminOptionSpec = required('p', "parentTopic", "Name of the parent topic");
+const GROUP: MqadminOptionSpec = required('g', "group", "Consumer group");
+/// Length of each broker's lists in `getLiteGroupInfo`, without `--topK`.
+const DEFAULT_TOP_K: i32 = 20;
+
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
+        "getBrokerLiteInfo",
+        "Counts of lite topics and subscriptions on brokers",
+        &[
+            BROKER,
+            value('c', "cluster", "Every master of this cluster"),
+            flag('d', "showDetail", "Also the parent topics and their groups"),
+        ],
+        |call| Box::pin(brokers(call)),
+    )
+    .one_of(&["brokerAddr", "cluster"]),
+    MqadminCommand::query(
+        "getParentTopicInfo",
+        "The number of a topic's lite topics, their expiration, and its groups",
+        &[PARENT],
+        |call| Box::pin(parent(call)),
+    ),
+    MqadminCommand::query(
+        "getLiteTopicInfo",
+        "The broker, offsets and subscribers of a lite topic",
+        &[
+            PARENT,
+            required('l', "liteTopic", "Name of the lite topic"),
+            flag('s', "showClientId", "Also the ids of the subscribers"),
+        ],
+        |call| Box::pin(lite_topic(call)),
+    ),
+    MqadminCommand::query(
+        "getLiteClientInfo",
+        "The subscriptions of a lite consumer",
+        &[
+            PARENT,
+            GROUP,
+            required('c', "clientId", "Client id"),
+            flag('s', "showDetail", "Also the names of its lite topics"),
+        ],
+        |call| Box::pin(client(call)),
+    ),
+    MqadminCommand::query(
+        "getLiteGroupInfo",
+        "The lag of a group of lite consumers",
+        &[
+            PARENT,
+            GROUP,
+            value('l', "liteTopic", "Only in this lite topic"),
+            value('k', "topK", "Lite topics of each broker (default: 20)"),
+        ],
+        |call| Box::pin(group(call)),
+    ),
+    MqadminCommand::action(
+        "triggerLiteDispatch",
+        "Makes brokers look at all subscriptions of a group for messages",
+        &[
+            PARENT,
+            GROUP,
+            value('c', "clientId", "Only those of this client"),
+            value('b', "brokerName", "Only on this broker"),
+        ],
+        |call| Box::pin(dispatch(call)),
+    ),
+];
+
+/// The response of each broker of the parent topic, by broker name.
+async fn ask_each<T>(
+    call: &MqadminCommandContext,
+    ask: impl AsyncFn(&str) -> admin::Result<T>,
+) -> Result<BTreeMap<String, T>> {
+    let route = call.admin.require_route(call.require(PARENT.long)).await?;
+    let mut responses = BTreeMap::new();
+    for (broker, address) in route_brokers(&route) {
+        let response = ask(&address).await.with_context(|| broker.clone())?;
+        responses.insert(broker, response);
+    }
+    Ok(responses)
+}
+
+/// Prints a line of a table. `cells` is a JSON array.
+fn print_row(format: &str, cells: &Value) {
+    say!(
+        "{}",
+        java::format(format, cells.as_array().map_or(&[], |cells| cells))
+    );
+}
+
+/// Prints the titles of a table, which are separated by `|`.
+fn print_heading(format: &str, titles: &str) {
+    print_row(format, &titles.split('|').collect());
+}
+
+fn time_or(ms: i64, unknown: &str) -> String {
+    if ms > 0 {
+        java::time(ms)
+    } else {
+        unknown.to_owned()
+    }
+}
+
+/// Java's `AbstractCollection.toString`.
+fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    format!("[{}]", items.join(", "))
+}
+
+async fn brokers(call: MqadminCommandContext) -> Result<()> {
+    const ROW: &str = "%-30s %-17s %-10s %-14s %-20s %-17s %-15s %-18s %-15s";
+    let mut found = BTreeMap::new();
+    for address in call.masters(BROKER.long, "cluster").await? {
+        let info = call.admin.broker_lite_info(&address).await?;
+        found.insert(address, info);
+    }
+    call.output.show(&found, || {
+        print_heading(
+            ROW,
+            "#Broker|#Store Type|#Max LMQ|#Current LMQ|#SubscriptionCount|#OrderInfoCount|\
+             #CQTableSize|#OffsetTableSize|#eventMapSize",
+        );
+        for (address, info) in &found {
+            let cells = json!([
+                address,
+                info.store_type,
+                info.max_lmq_num,
+                info.current_lmq_num,
+                info.lite_subscription_count,
+                info.order_info_count,
+                info.cq_table_size,
+                info.offset_table_size,
+                info.event_map_size,
+            ]);
+            print_row(ROW, &cells);
+            if call.has("showDetail") {
+                say!("Topic Meta: {}", json!(info.topic_meta));
+                say!("Group Meta: {}\n", json!(info.group_meta));
+            }
+        }
+    })
+}
+
+async fn parent(call: MqadminCommandContext) -> Result<()> {
+    const ROW: &str = "%-50.40s %-8s %-14s %-14s %-100s ";
+    let topic = call.require(PARENT.long);
+    let ask = async |address: &str| call.admin.parent_topic_info(address, topic).await;
+    let found = ask_each(&call, ask).await?;
+    call.output.show(&found, || {
+        say!("Parent Topic Info: [{topic}]");
+        print_heading(ROW, "#Broker Name|#TTL|#Lite Count|#LMQ NUM|#GROUPS");
+        for (broker, info) in &found {
+            let groups = list(&info.groups);
+            let cells = json!([
+                broker,
+                info.ttl,
+                info.lite_topic_count,
+                info.lmq_num,
+                groups
+            ]);
+            print_row(ROW, &cells);
+        }
+    })
+}
+
+async fn lite_topic(call: MqadminCommandContext) -> Result<()> {
+    const ROW: &str = "%-50.40s %-14s %-14s %-30s %-12s %-18s ";
+    let (topic, name) = (call.require(PARENT.long), call.require("liteTopic"));
+    let ask = async |address: &str| call.admin.lite_topic_info(address, topic, name).await;
+    let found = ask_each(&call, ask).await?;
+    call.output.show(&found, || {
+        let queue = protocol::lite::queue_name(topic, name);
+        say!("Lite Topic Info: [{topic}] [{name}] [{queue}]");
+        print_heading(
+            ROW,
+            "#Broker Name|#MinOffset|#MaxOffset|#LastUpdate|#Sharding|#SubClientCount",
+        );
+        for (broker, info) in &found {
+            let cells = json!([
+                broker,
+                info.topic_offset.min_offset,
+                info.topic_offset.max_offset,
+                time_or(info.topic_offset.last_update_timestamp, "-"),
+                info.sharding_to_broker,
+                info.subscriber.len(),
+            ]);
+            print_row(ROW, &cells);
+            if call.has("showClientId") {
+                let clients = info.subscriber.iter();
+                let clients = list(clients.map(|c| format!("{}@{}", c.client_id, c.group)));
+                say!("{}", sanitize(&clients));
+            }
+        }
+    })
+}
+
+async fn client(call: MqadminCommandContext) -> Result<()> {
+    const ROW: &str = "%-30s %-20s %-30s %-30s ";
+    let header = GetLiteClientInfoRequestHeader {
+        parent_topic: call.require(PARENT.long).to_owned(),
+        group: call.require(GROUP.long).to_owned(),
+        client_id: call.require("clientId").to_owned(),
+        max_count: None,
+    };
+    let ask = async |address: &str| call.admin.lite_client_info(address, &header).await;
+    let found = ask_each(&call, ask).await?;
+    call.output.show(&found, || {
+        let (topic, group, client) = (&header.parent_topic, &header.group, &header.client_id);
+        say!("Lite Client Info: [{topic}] [{group}] [{client}]");
+        print_heading(
+            ROW,
+            "#Broker|#LiteTopicCount|#LastAccessTime|#LastConsumeTime",
+        );
+        for (broker, info) in &found {
+            let count = info.lite_topic_count;
+            let cells = json!([
+                broker,
+                if count > 0 {
+                    json!(count)
+                } else {
+                    json!("N/A")
+                },
+                time_or(info.last_access_time, "N/A"),
+                time_or(info.last_consume_time, "N/A"),
+            ]);
+            print_row(ROW, &cells);
+            if call.has("showDetail") && count >= 0 {
+                say!("Lite Topics: {}\n", list(&info.lite_topic_set));
+            }
+        }
+    })
+}
+
+async fn group(call: MqadminCommandContext) -> Result<()> {
+    let (topic, group) = (call.require(PARENT.long), call.require(GROUP.long));
+    let name = call.get("liteTopic").filter(|name| !name.is_empty());
+    let top_k = call.number("topK")?.unwrap_or(DEFAULT_TOP_K);
+    let ask = async |address: &str| {
+        call.admin
+            .lite_group_info(address, group, name, top_k)
+            .await
+    };
+    let found = ask_each(&call, ask).await?;
+    call.output.show(&found, || {
+        say!("Lite Group Info: [{group}] [{topic}]");
+        if name.is_some() {
+            print_offsets(&found);
+        }
+        let all = merge_lite_lag(found.values());
+        let now = jiff::Timestamp::now().as_millisecond();
+        let earliest = match all.earliest_unconsumed_timestamp {
+            ms if ms > 0 => ms.min(now),
+            _ => now,
+        };
+        say!("Total Lag Count: {}", all.total_lag_count);
+        let seconds = (now - earliest) / 1_000;
+        say!("Min Unconsumed Timestamp: {earliest} ({seconds} s ago)\n");
+        if name.is_none() {
+            print_ranking("------TopK by lag count-----", &all.lag_count_top_k);
+            print_ranking("\n------TopK by lag time------", &all.lag_timestamp_top_k);
+        }
+    })
+}
+
+fn print_offsets(brokers: &BTreeMap<String, GetLiteGroupInfoResponseBody>) {
+    const ROW: &str = "%-50s %-16s %-16s %-16s %-30s";
+    print_heading(
+        ROW,
+        "#Broker Name|#BrokerOffset|#ConsumeOffset|#LagCount|#LastUpdate",
+    );
+    for (broker, info) in brokers {
+        let cells = match &info.lite_topic_offset_wrapper {
+            Some(offsets) => json!([
+                broker,
+                offsets.broker_offset,
+                offsets.consumer_offset,
+                offsets.lag(),
+                time_or(offsets.last_timestamp, "-"),
+            ]),
+            None => json!([broker, "-", "-", "-", "-"]),
+        };
+        print_row(ROW, &cells);
+    }
+}
+
+fn print_ranking(title: &str, rows: &[LiteLagInfo]) {
+    const ROW: &str = "%-6s %-40s %-12s %-30s";
+    say!("{title}");
+    print_heading(ROW, "NO|Lite Topic|Lag Count|UnconsumedTimestamp");
+    for (number, row) in (1..).zip(rows) {
+        let since = time_or(row.earliest_unconsumed_timestamp, "-");
+        print_row(ROW, &json!([number, row.lite_topic, row.lag_count, since]));
+    }
+}
+
+async fn dispatch(call: MqadminCommandContext) -> Result<()> {
+    let (topic, group) = (call.require(PARENT.long), call.require(GROUP.long));
+    let mut brokers = route_brokers(&call.admin.require_route(topic).await?);
+    if let Some(only) = call.get("brokerName") {
+        brokers.retain(|broker, _| broker == only);
+        anyhow::ensure!(
+            !brokers.is_empty(),
+            "broker {only} does not have the topic {topic}"
+        );
+    }
+    say!("Group And Topic Info: [{group}] [{topic}]\n");
+    for (broker, address) in brokers {
+        let client = call.get("clientId");
+        let sent = call.admin.trigger_lite_dispatch(&address, group, client);
+        sent.await.with_context(|| broker.clone())?;
+        print_row("%-30s %-12s", &json!([broker, "dispatched"]));
+    }
+    Ok(())
+}
