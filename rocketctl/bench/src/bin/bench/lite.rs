@@ -71,7 +71,8 @@ impl LiteClient {
     /// Fails unless the response has one of these codes.
     async fn call(&self, request: RemotingCommand, codes: &[i32]) -> Result<RemotingCommand> {
         let code = request.code;
-        let response = self.client.invoke(&self.broker, request, TIMEOUT).await?;
+        let response = self.client.invoke(&self.broker, request, TIMEOUT).await;
+        let response = response.with_context(|| format!("request {code}"))?;
         ensure!(
             codes.contains(&response.code),
             "request {code} got {}: {:?}",
@@ -157,7 +158,11 @@ impl LiteClient {
                 .with_ext("bornTime", now.to_string())
                 .with_ext("attemptId", format!("{client}-{attempt}"));
             let codes = [response_code::SUCCESS, response_code::POLLING_TIMEOUT];
-            let popped = self.call(pop, &codes).await?;
+            // Like a stock client, it asks again if a pop gets no response.
+            let popped = tokio::time::timeout(2 * POLL_TIME, self.call(pop, &codes)).await;
+            let Some(popped) = popped.ok().transpose()? else {
+                continue;
+            };
             let mut acks = Vec::new();
             for record in message::records(&popped.body) {
                 let (topic, offset) = lite::position(record?.properties).context("a lite topic")?;
