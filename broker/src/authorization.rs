@@ -659,12 +659,16 @@ pub(crate) fn consumed<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
     smallvec![topic, joined(group)]
 }
 
-/// A topic or group as a request names it.
+/// A topic or group as a request names it. The queue of a lite topic counts as its parent.
 pub(crate) fn resource(
     kind: AclResourceType,
     name: Cow<'_, str>,
     actions: AclActionSet,
 ) -> AclResource<'_> {
+    let name = match protocol::lite::parse_queue_name(&name) {
+        Some((parent, _)) if kind == AclResourceType::Topic => parent.to_owned().into(),
+        _ => name,
+    };
     AclResource {
         kind,
         name,
@@ -740,6 +744,18 @@ pub(crate) async fn watch_accounts(acl: Arc<PlainAcl>, stop: CancellationToken) 
             Ok(Ok(false)) => {}
             Ok(Err(error)) => tracing::error!("{error}; the previous accounts stay in force"),
             Err(error) => tracing::error!(%error, "the accounts could not be checked"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_queue_of_a_lite_topic_needs_the_permission_for_its_parent() {
+        for (queue, needed) in [("%LMQ%$chat$a", "chat"), ("%LMQ%chat", "%LMQ%chat")] {
+            assert_eq!(consumed("G", queue)[0].name, needed);
         }
     }
 }

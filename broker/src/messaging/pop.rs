@@ -196,6 +196,10 @@ pub(crate) async fn pop(
         // After the deadline there is one more attempt, because a message may have arrived at the
         // same moment.
         let woken = tokio::time::timeout_at(deadline.into(), waiting.woken()).await;
+        if !is_there() {
+            // The unused wake-up goes to the next pop.
+            return Err(EmptyPopReason::Nothing);
+        }
         is_last = woken.is_err();
         waiting.consume_wakeup();
         waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;

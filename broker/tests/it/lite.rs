@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::lite::LiteClientKey;
 use harness::{AdjustableClock, RecordingClient, TestBroker, eventually, request, send_request};
 use protocol::message::{BatchMessage, push_batch_message, records};
 use protocol::{RemotingCommand, lite, request_code as code, response_code};
@@ -430,6 +431,24 @@ async fn refusals_name_the_attribute_or_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_lite_topics_are_looked_at_when_the_leases_have_been_read() {
+    let (rig, _) = start(&[]).await;
+    let state = &rig.broker.state;
+    produce(&rig, &["a0"]).await;
+    let client = LiteClient::new(&rig, "G", "one");
+    client.sync("PARTIAL_ADD", &["a"]).await;
+    // As after a lease that the log has lost with a change of the master.
+    state.lite.take_ready(LiteClientKey {
+        parent: "chat",
+        group: "G",
+        client: "one",
+    });
+    state.leases.invalidate();
+    assert_eq!(bodies(&client.pop().await), ["a0"]);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriptions_outlast_a_restart_but_not_their_client() {
     let (rig, _) = start(&[]).await;
     produce(&rig, &["a0", "b0"]).await;
@@ -447,8 +466,9 @@ async fn subscriptions_outlast_a_restart_but_not_their_client() {
     assert_eq!(client.consume(1).await, ["a1"]);
     client.acknowledge(&popped[1..]).await;
     assert_eq!(client.consume(1).await, ["b1"]);
-    clock.freeze(Duration::from_hours(25));
     eventually("the subscriptions expire", async || {
+        // The thread that has read the leases may only now give the clients their whole time.
+        clock.freeze(Duration::from_hours(25));
         rig.broker.state.leases.wake_reviver();
         rig.broker.state.lite.is_empty()
     })

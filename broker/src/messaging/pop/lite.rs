@@ -103,7 +103,13 @@ pub(super) fn attempt(
             Ok(false) => collector.hand.records.truncate(start),
             Err(outcome) => {
                 collector.hand.records.truncate(start);
-                table.put_back(key, name);
+                if matches!(outcome, PopAttemptOutcome::Refused(_)) {
+                    // It may be refused for long, for example a dead letter on a full disk. So the
+                    // other lite topics come first.
+                    table.mark_ready(key.parent, key.group, &name, &broker.held);
+                } else {
+                    table.put_back(key, name);
+                }
                 otherwise = outcome;
                 break;
             }
