@@ -6,7 +6,8 @@ pub const MASTER_ID: i64 = 0;
 pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
 /// Our own attribute of a topic: among which queues a message group of gRPC clients gets its own.
 pub const ORDER_PLACEMENT: &str = "order.placement";
-/// Value of [`ORDER_PLACEMENT`]: those of all broker groups, as with upstream's proxy in cluster mode.
+/// Value of [`ORDER_PLACEMENT`]: those of all broker groups, as with upstream's proxy in cluster
+/// mode.
 pub const PLACEMENT_CLUSTER: &str = "cluster";
 /// Value of [`ORDER_PLACEMENT`]: those of the broker that the client chooses, as in local mode.
 pub const PLACEMENT_BROKER: &str = "broker";

@@ -23,8 +23,8 @@ pub(crate) struct BenchRequestTemplate {
     number_at: Option<(usize, usize)>,
 }
 
-/// Stands for the last three digits of a message's number in its properties. Each further `#` is one
-/// more digit.
+/// Stands for the last three digits of a message's number in its properties. Each further `#` is
+/// one more digit.
 pub const NUMBER: &str = "###";
 
 /// Digits of a changing queue id. Leading zeros are valid for Java.

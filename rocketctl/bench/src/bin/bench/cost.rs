@@ -330,8 +330,8 @@ fn instructions(
     Ok(totals / messages as f64)
 }
 
-/// All system calls, and the futex calls, per send. Those of a broker that is idle for the same time
-/// are subtracted, because periodic work costs more for each send the slower the machine is.
+/// All system calls, and the futex calls, per send. Those of a broker that is idle for the same
+/// time are subtracted, because periodic work costs more for each send the slower the machine is.
 fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
     let duration = Cell::new(Duration::ZERO);
     let (all, futex, messages) = calls(bench, connections, |servers| {
