@@ -743,6 +743,7 @@ impl FakeKubeState {
             ("fileReservedTime", "72"),
             ("slaveReadEnable", "false"),
             ("traceOn", "true"),
+            ("lostBrokerGroups", ""),
             ("brokerPermission", "6"),
         ]
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
