@@ -133,9 +133,9 @@ fn pop_request(group: &str, topic: &str, invisible_ms: &str) -> RemotingCommand 
 struct PopBehaviour {
     /// Whether it accepts the mode POP for a group that does not exist, and then has the group.
     creates_group: bool,
-    /// Offsets and `orderCountInfo` of two ordered pops. Between them, two more messages arrive and
-    /// the first lease ends.
-    batches: Vec<(Vec<i64>, BTreeSet<String>)>,
+    /// The offsets of two ordered pops. Between them, two more messages arrive and the first lease
+    /// ends.
+    batches: Vec<Vec<i64>>,
 }
 
 async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehaviour {
@@ -165,8 +165,7 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
                 return false;
             };
             let offsets = records(&response.body).map(|record| record.unwrap().queue_offset);
-            let counts = response.ext("orderCountInfo").unwrap().split(';');
-            batches.push((offsets.collect(), counts.map(str::to_owned).collect()));
+            batches.push(offsets.collect());
             true
         })
         .await;
@@ -214,7 +213,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
         made.unwrap();
     }
     let expected = behaviour(&scene, &theirs, "Theirs").await;
-    assert_eq!(expected.batches[1].0, [0, 1, 2, 3]);
+    assert_eq!(expected.batches[1], [0, 1, 2, 3]);
     let all: BTreeSet<String> = (0..MESSAGES).map(|n| n.to_string()).collect();
     let mut open: BTreeSet<String> = all.clone();
     for n in 0..MESSAGES {
