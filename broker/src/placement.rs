@@ -56,12 +56,13 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let topics = &broker.metadata.topics;
     let rounds = &topics.placement_rounds;
     let running = async {
-        let (mut roles, mut has_news) = (broker.node.role.subscribe(), false);
+        let (mut roles, mut must_announce) = (broker.node.role.subscribe(), false);
         topics.announce_placement();
         loop {
-            has_news |= rounds.begin();
-            let is_needed = broker.node.is_master() && (has_news || topics.has_placed_topics());
-            let is_done = !is_needed || round(&broker, &mut has_news).await;
+            must_announce |= rounds.begin();
+            let is_needed =
+                broker.node.is_master() && (must_announce || topics.has_placed_topics());
+            let is_done = !is_needed || round(&broker, &mut must_announce).await;
             rounds.finish();
             let pause = if is_done {
                 ROUND_INTERVAL
@@ -79,14 +80,14 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     rounds.close();
 }
 
-/// Asks the other masters and stores the lists. Clears `has_news` if they were told. Returns
+/// Asks the other masters and stores the lists. Clears `must_announce` if they were told. Returns
 /// whether all have answered.
-async fn round(broker: &BrokerState, has_news: &mut bool) -> bool {
+async fn round(broker: &BrokerState, must_announce: &mut bool) -> bool {
     let own = broker.node.name();
     let (mut masters, is_registered) = registered_masters(broker).await;
     masters.remove(own);
     // Before that, the others would not find this broker.
-    let announces = is_registered && std::mem::take(has_news);
+    let announces = is_registered && std::mem::take(must_announce);
     let request = RemotingCommand::request(request_code::GET_ORDER_QUEUES)
         .with_ext(HAS_CHANGED, announces.to_string());
     let calls = masters

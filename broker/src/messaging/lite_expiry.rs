@@ -25,18 +25,18 @@ pub(crate) struct LiteTopicExpiry {
     parents: Vec<(String, usize)>,
     /// Records that are appended, and whose queues may still have offsets and leases.
     removals: Vec<LightQueueRemoval>,
-    /// The epoch of the acknowledgements in which they were appended.
-    era: u64,
+    /// When they were appended.
+    ack_epoch: u64,
 }
 
 impl LiteTopicExpiry {
     /// Does a limited part of the work, and never waits for the log.
     pub(crate) fn step(&mut self, broker: &BrokerState) {
-        let era = broker.acks.epoch();
-        if !broker.state_log.is_writer() || era != self.era {
+        let ack_epoch = broker.acks.epoch();
+        if !broker.state_log.is_writer() || ack_epoch != self.ack_epoch {
             // The next master corrects offsets that lie behind the end of a removed queue.
             *self = Self {
-                era,
+                ack_epoch,
                 ..Self::default()
             };
             return;

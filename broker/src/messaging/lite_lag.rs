@@ -25,11 +25,11 @@ pub(crate) struct LiteGroupLag {
     /// Those of them that are on lease.
     pub(crate) in_flight: i64,
     /// The lite topics with the most of them, in descending order.
-    pub(crate) largest: Vec<LiteLagInfo>,
+    pub(crate) top_by_count: Vec<LiteLagInfo>,
     /// The lite topics with the oldest of them, beginning with the oldest. Reading a message of
     /// every lite topic would take too long, so these are chosen among the largest and among those
     /// that have been idle longest.
-    pub(crate) oldest: Vec<LiteLagInfo>,
+    pub(crate) top_by_age: Vec<LiteLagInfo>,
 }
 
 impl LiteGroupLag {
@@ -63,20 +63,20 @@ impl LiteGroupLag {
                 .unwrap_or(-1),
         };
         let largest = largest.into_sorted_vec().into_iter();
-        lag.largest = largest.map(|(_, row)| describe(row)).collect();
-        lag.oldest = idlest.into_iter().map(|(_, row)| describe(row)).collect();
-        lag.oldest.extend_from_slice(&lag.largest);
-        lag.oldest
+        lag.top_by_count = largest.map(|(_, row)| describe(row)).collect();
+        lag.top_by_age = idlest.into_iter().map(|(_, row)| describe(row)).collect();
+        lag.top_by_age.extend_from_slice(&lag.top_by_count);
+        lag.top_by_age
             .retain(|row| row.earliest_unconsumed_timestamp > 0);
-        lag.oldest
+        lag.top_by_age
             .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
-        lag.oldest.dedup();
+        lag.top_by_age.dedup();
         Some(lag)
     }
 
-    /// The store time of the first message in [`Self::oldest`], in ms since 1970.
+    /// The store time of the first message in [`Self::top_by_age`], in ms since 1970.
     pub(crate) fn earliest_ms(&self) -> Option<i64> {
-        Some(self.oldest.first()?.earliest_unconsumed_timestamp)
+        Some(self.top_by_age.first()?.earliest_unconsumed_timestamp)
     }
 
     /// The age of that message in ms; 0 if there is none.

@@ -446,7 +446,7 @@ fn attempt_with_disk(
         .groups
         .find(&job.group)
         .map_or(i32::MAX, |group| group.retry_max_times);
-    let (from, turn) = {
+    let (from, decision) = {
         let Some(mut book) = consumption.lock() else {
             return PopAttemptOutcome::Nothing;
         };
@@ -469,8 +469,8 @@ fn attempt_with_disk(
             return PopAttemptOutcome::More;
         };
         let from = leases.next();
-        let turn = hand.turn(leases);
-        if matches!(turn, OrderedPopDecision::Again(_)) {
+        let decision = hand.decide(leases);
+        if matches!(decision, OrderedPopDecision::Again(_)) {
             let exhausted: Vec<_> = leases
                 .exhausted(hand.pop_time, max_retries)
                 .map(|(batch, offsets)| (queue_id, batch, offsets))
@@ -480,10 +480,10 @@ fn attempt_with_disk(
                 return bury(broker, &consumption, max_retries, &exhausted);
             }
         }
-        if turn == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
+        if decision == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
             return PopAttemptOutcome::More;
         }
-        (from, turn)
+        (from, decision)
     };
     let being_read = PopQueueReadGuard {
         broker,
@@ -491,7 +491,7 @@ fn attempt_with_disk(
         queue: queue_id,
     };
     let (mut again, mut next, mut result) = (Vec::new(), from, None);
-    if let OrderedPopDecision::Again(messages) = &turn {
+    if let OrderedPopDecision::Again(messages) = &decision {
         again = hand.read_again(&name, queue_id.id, messages);
         // Later messages must not pass one that is open and does not fit into this batch.
         if messages.len() < job.max_count.min(MAX_BATCH) {
@@ -513,7 +513,8 @@ fn attempt_with_disk(
     let Some(mut book) = consumption.lock() else {
         return PopAttemptOutcome::Nothing;
     };
-    let is_same = |leases: &&mut QueuePopLeases| leases.next() == from && hand.turn(leases) == turn;
+    let is_same =
+        |leases: &&mut QueuePopLeases| leases.next() == from && hand.decide(leases) == decision;
     let Some(leases) = book.queues.get_mut(&queue_id).filter(is_same) else {
         // The offset was reset meanwhile, or a message was acknowledged.
         drop(book);
@@ -526,7 +527,7 @@ fn attempt_with_disk(
         }
         Some(result) => hand.take(&mut book, queue_id, queue, &result, 0),
         None => {
-            if let OrderedPopDecision::Again(messages) = &turn {
+            if let OrderedPopDecision::Again(messages) = &decision {
                 let is_gone = |offset: &i64| !again.iter().any(|(found, _)| found == offset);
                 let offsets = messages
                     .iter()
@@ -657,7 +658,7 @@ impl<'a> PopCollector<'a> {
         self.pop_time.saturating_add(self.job.invisible_ms)
     }
 
-    fn turn(&self, leases: &QueuePopLeases) -> OrderedPopDecision {
+    fn decide(&self, leases: &QueuePopLeases) -> OrderedPopDecision {
         match &self.job.attempt {
             Some(attempt) => leases.next_ordered(attempt, self.pop_time),
             None => OrderedPopDecision::Next(leases.next()),
@@ -738,7 +739,7 @@ impl<'a> PopCollector<'a> {
             return false;
         };
         let from = leases.next();
-        match self.turn(leases) {
+        match self.decide(leases) {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Taken => return true,
             OrderedPopDecision::Again(_) => return false,

@@ -146,8 +146,8 @@ fn lag_in_all(broker: &BrokerState, group: &str, top_k: usize) -> GetLiteGroupIn
     GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
         total_lag_count: lag.messages,
-        lag_count_top_k: lag.largest.into_iter().take(top_k).collect(),
-        lag_timestamp_top_k: lag.oldest.into_iter().take(top_k).collect(),
+        lag_count_top_k: lag.top_by_count.into_iter().take(top_k).collect(),
+        lag_timestamp_top_k: lag.top_by_age.into_iter().take(top_k).collect(),
         ..GetLiteGroupInfoResponseBody::default()
     }
 }

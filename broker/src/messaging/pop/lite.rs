@@ -75,7 +75,7 @@ pub(super) fn attempt(
         Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
     }
     let mut collector = LitePopCollector {
-        hand: PopCollector::new(broker, job, memory),
+        inner: PopCollector::new(broker, job, memory),
         lease_topic,
         may_block,
         target: DurabilityTarget {
@@ -86,7 +86,7 @@ pub(super) fn attempt(
     };
     let (mut served, mut otherwise) = (Vec::new(), PopAttemptOutcome::More);
     for _ in 0..MAX_EXAMINED {
-        if collector.hand.is_full() {
+        if collector.inner.is_full() {
             break;
         }
         let Some(name) = table.take_ready(key) else {
@@ -97,12 +97,12 @@ pub(super) fn attempt(
         if served.contains(&name) {
             continue;
         }
-        let start = collector.hand.records.len();
+        let start = collector.inner.records.len();
         match collector.read(&lite::queue_name(key.parent, &name)) {
             Ok(true) => served.push(name),
-            Ok(false) => collector.hand.records.truncate(start),
+            Ok(false) => collector.inner.records.truncate(start),
             Err(outcome) => {
-                collector.hand.records.truncate(start);
+                collector.inner.records.truncate(start);
                 if matches!(outcome, PopAttemptOutcome::Refused(_)) {
                     // It may be refused for long, for example a dead letter on a full disk. So the
                     // other lite topics come first.
@@ -120,14 +120,14 @@ pub(super) fn attempt(
     }
     table.note_delivery(key, attempt, served);
     table.wake_if_ready(key, &broker.held);
-    let LitePopCollector { hand, target, .. } = collector;
-    hand.count_delivery();
+    let LitePopCollector { inner, target, .. } = collector;
+    inner.count_delivery();
     PopAttemptOutcome::Popped(Box::new(PopResult {
-        pop_time: hand.pop_time,
+        pop_time: inner.pop_time,
         rest: 0,
-        parts: hand.parts,
-        records: hand.records,
-        memory: hand.memory.take(),
+        parts: inner.parts,
+        records: inner.records,
+        memory: inner.memory.take(),
         target,
     }))
 }
@@ -164,7 +164,7 @@ struct LiteBatchDraft {
 /// What was found for one pop so far. The errors of its functions say why a lite topic has to stay
 /// in the ready list.
 struct LitePopCollector<'a> {
-    hand: PopCollector<'a>,
+    inner: PopCollector<'a>,
     lease_topic: &'a Topic,
     may_block: bool,
     target: DurabilityTarget,
@@ -173,7 +173,7 @@ struct LitePopCollector<'a> {
 impl LitePopCollector<'_> {
     /// Adds a batch from the queue of a lite topic. Returns false if it has none now.
     fn read(&mut self, queue: &str) -> Result<bool, PopAttemptOutcome> {
-        let (broker, group) = (self.hand.broker, &*self.hand.job.group);
+        let (broker, group) = (self.inner.broker, &*self.inner.job.group);
         let committed = broker.metadata.offsets.query(group, queue, 0);
         if committed.unwrap_or(0) >= broker.store.max_offset(queue, 0)
             && broker.leases.find(group, queue).is_none()
@@ -191,24 +191,24 @@ impl LitePopCollector<'_> {
     /// The messages are read without the lock of the leases, so [`Self::lease`] checks the decision
     /// again.
     fn read_from(&mut self, consumption: &GroupTopicPopLeases) -> Result<bool, PopAttemptOutcome> {
-        let start = self.hand.records.len();
-        let turn = self.decide(consumption)?;
-        let draft = match &turn {
+        let start = self.inner.records.len();
+        let decision = self.decide(consumption)?;
+        let draft = match &decision {
             OrderedPopDecision::Taken => return Ok(false),
             OrderedPopDecision::Next(from) => self.read_next(&consumption.topic, *from)?,
             OrderedPopDecision::Again(messages) => self.read_again(&consumption.topic, messages),
         };
-        if !self.hand.reserve(self.hand.records.len()) {
-            return Err(PopAttemptOutcome::Memory(self.hand.records.len()));
+        if !self.inner.reserve(self.inner.records.len()) {
+            return Err(PopAttemptOutcome::Memory(self.inner.records.len()));
         }
-        self.lease(consumption, &turn, draft, start)
+        self.lease(consumption, &decision, draft, start)
     }
 
     fn decide(
         &self,
         consumption: &GroupTopicPopLeases,
     ) -> Result<OrderedPopDecision, PopAttemptOutcome> {
-        let (broker, now) = (self.hand.broker, self.hand.pop_time);
+        let (broker, now) = (self.inner.broker, self.inner.pop_time);
         let GroupTopicPopLeases { group, topic, .. } = consumption;
         let mut book = consumption.lock().ok_or(PopAttemptOutcome::More)?;
         let (reset, committed) = broker.metadata.offsets.position(group, topic, 0);
@@ -222,8 +222,8 @@ impl LitePopCollector<'_> {
         if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
-        let turn = self.hand.turn(leases);
-        match turn {
+        let decision = self.inner.decide(leases);
+        match decision {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Taken => {
                 // If the clock was set back, the end of a lease must be reported once more.
@@ -247,12 +247,12 @@ impl LitePopCollector<'_> {
                 }
             }
         }
-        Ok(turn)
+        Ok(decision)
     }
 
     fn read_next(&mut self, queue: &str, from: i64) -> Result<LiteBatchDraft, PopAttemptOutcome> {
-        let (hand, mut found) = (&mut self.hand, BytesMut::new());
-        let (broker, store) = (hand.broker, &hand.broker.store);
+        let (inner, mut found) = (&mut self.inner, BytesMut::new());
+        let (broker, store) = (inner.broker, &inner.broker.store);
         let from = from.max(store.min_offset(queue, 0));
         let mut draft = LiteBatchDraft {
             next: from,
@@ -262,14 +262,14 @@ impl LitePopCollector<'_> {
             return Ok(draft);
         }
         let result = if self.may_block {
-            let needed = pull::bytes_to_reserve(broker, &hand.request(queue, QUEUE, from));
-            let needed = hand.records.len() + needed.unwrap_or(0);
-            if !hand.reserve(needed) {
+            let needed = pull::bytes_to_reserve(broker, &inner.request(queue, QUEUE, from));
+            let needed = inner.records.len() + needed.unwrap_or(0);
+            if !inner.reserve(needed) {
                 return Err(PopAttemptOutcome::Memory(needed));
             }
-            store.get_message_cold(&hand.request(queue, QUEUE, from), &mut found)
+            store.get_message_cold(&inner.request(queue, QUEUE, from), &mut found)
         } else {
-            match store.get_message(&hand.request(queue, QUEUE, from), &mut found) {
+            match store.get_message(&inner.request(queue, QUEUE, from), &mut found) {
                 GetMessageOutcome::Done(result) => result,
                 GetMessageOutcome::Cold => return Err(PopAttemptOutcome::Disk(QUEUE)),
             }
@@ -281,20 +281,20 @@ impl LitePopCollector<'_> {
             draft.messages.push((leases::offset_in(queue, &record), 0));
         }
         draft.next = result.next_begin_offset.max(from);
-        hand.records.unsplit(found);
+        inner.records.unsplit(found);
         Ok(draft)
     }
 
     /// Blocks.
     fn read_again(&mut self, queue: &str, messages: &[(i64, u16)]) -> LiteBatchDraft {
-        let (hand, mut draft) = (&mut self.hand, LiteBatchDraft::default());
-        let room = hand.job.max_count.min(MAX_BATCH) - hand.count;
+        let (inner, mut draft) = (&mut self.inner, LiteBatchDraft::default());
+        let room = inner.job.max_count.min(MAX_BATCH) - inner.count;
         for (offset, repeats) in messages.iter().take(room) {
-            if hand.is_full() {
+            if inner.is_full() {
                 break;
             }
-            if let Some(record) = leases::record_at(hand.broker, queue, 0, *offset) {
-                hand.records.extend_from_slice(&record);
+            if let Some(record) = leases::record_at(inner.broker, queue, 0, *offset) {
+                inner.records.extend_from_slice(&record);
                 draft.messages.push((*offset, *repeats));
             } else {
                 draft.lost.push(*offset);
@@ -304,31 +304,31 @@ impl LitePopCollector<'_> {
     }
 
     /// Stores the lease on the records from `start` on, unless the leases have changed since
-    /// `turn`.
+    /// `decision`.
     fn lease(
         &mut self,
         consumption: &GroupTopicPopLeases,
-        turn: &OrderedPopDecision,
+        decision: &OrderedPopDecision,
         draft: LiteBatchDraft,
         start: usize,
     ) -> Result<bool, PopAttemptOutcome> {
-        let (hand, GroupTopicPopLeases { group, topic, .. }) = (&mut self.hand, consumption);
-        let broker = hand.broker;
+        let (inner, GroupTopicPopLeases { group, topic, .. }) = (&mut self.inner, consumption);
+        let broker = inner.broker;
         let mut book = consumption.lock().ok_or(PopAttemptOutcome::More)?;
         let leases = book.queues.get_mut(&QUEUE);
-        let leases = leases.filter(|leases| hand.turn(leases) == *turn);
+        let leases = leases.filter(|leases| inner.decide(leases) == *decision);
         let leases = leases.ok_or(PopAttemptOutcome::More)?;
         draft.lost.iter().for_each(|offset| leases.lose(*offset));
         let (offsets, repeats): (Vec<i64>, Vec<u16>) = draft.messages.into_iter().unzip();
-        let repeats: Box<[u16]> = match turn {
+        let repeats: Box<[u16]> = match decision {
             OrderedPopDecision::Again(_) => repeats.into(),
             _ => Box::default(),
         };
         let order = OrderedPopBatchInfo {
-            attempt: hand.job.attempt.clone().unwrap_or_default(),
+            attempt: inner.job.attempt.clone().unwrap_or_default(),
             repeats: repeats.clone(),
         };
-        let times = (hand.pop_time, hand.until());
+        let times = (inner.pop_time, inner.until());
         let Some(change @ PopLeaseChange::Leased { id, .. }) =
             leases.lease(&offsets, draft.next, times, Some(order))
         else {
@@ -341,7 +341,7 @@ impl LitePopCollector<'_> {
             return Err(PopAttemptOutcome::More);
         };
         // A response has one time for all its batches, which tells each from the one before it.
-        if id.pop_time != hand.pop_time && !hand.parts.is_empty() {
+        if id.pop_time != inner.pop_time && !inner.parts.is_empty() {
             return Err(PopAttemptOutcome::More);
         }
         let mut writer = PopLeaseRecordWriter::default();
@@ -351,15 +351,15 @@ impl LitePopCollector<'_> {
         leases.apply(&change);
         drop(book);
         broker.leases.schedule_expiry(times.1);
-        (self.target.end, hand.pop_time) = (appended.end, id.pop_time);
-        hand.count += offsets.len();
-        hand.parts.push(PoppedQueueBatch {
+        (self.target.end, inner.pop_time) = (appended.end, id.pop_time);
+        inner.count += offsets.len();
+        inner.parts.push(PoppedQueueBatch {
             lite_queue: Some(topic.clone()),
             queue: QUEUE,
             batch: id,
             offsets,
             repeats,
-            records: start..hand.records.len(),
+            records: start..inner.records.len(),
         });
         Ok(true)
     }

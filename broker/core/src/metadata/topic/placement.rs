@@ -200,7 +200,7 @@ impl TopicPlacement {
 #[derive(Default)]
 pub struct PlacementRounds {
     wanted: Notify,
-    has_news: AtomicBool,
+    must_announce: AtomicBool,
     begun: AtomicU64,
     finished: watch::Sender<u64>,
 }
@@ -215,7 +215,7 @@ impl PlacementRounds {
 
     /// Asks for a round that makes the other masters begin one, because this group has changed.
     pub fn announce(&self) {
-        self.has_news.store(true, Ordering::SeqCst);
+        self.must_announce.store(true, Ordering::SeqCst);
         self.request();
     }
 
@@ -227,7 +227,7 @@ impl PlacementRounds {
     /// Begins a round. Returns whether it has something to announce.
     pub fn begin(&self) -> bool {
         self.begun.fetch_add(1, Ordering::SeqCst);
-        self.has_news.swap(false, Ordering::SeqCst)
+        self.must_announce.swap(false, Ordering::SeqCst)
     }
 
     /// Ends the current round, whatever its outcome.
