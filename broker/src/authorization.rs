@@ -26,7 +26,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::message::{MessageRecordView, property};
-use protocol::{RemotingCommand, request_code, response_code};
+use protocol::{RemotingCommand, lite, request_code, response_code};
 use remoting::signature::SigningKey;
 use smallvec::{SmallVec, smallvec};
 use tokio_util::sync::CancellationToken;
@@ -36,8 +36,6 @@ use crate::request_error::RequestError;
 /// Ext fields of a forwarded request: the address and the user of the client that has sent it.
 pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
 pub(crate) const PRINCIPAL_USER: &str = "principalUser";
-/// The property with the light queues of a message.
-const MULTI_DISPATCH: &str = "INNER_MULTI_DISPATCH";
 /// Topics in which messages wait for the topic in their `REAL_TOPIC`.
 const WAITING_TOPICS: [&str; 4] = [
     SCHEDULE_TOPIC,
@@ -553,7 +551,7 @@ impl Principal {
         let Ok(record) = MessageRecordView::parse(&bytes) else {
             return Ok(None);
         };
-        let others = record.property(MULTI_DISPATCH).unwrap_or_default();
+        let others = record.property(lite::QUEUES_PROPERTY).unwrap_or_default();
         let others = String::from_utf8_lossy(others);
         let mut light_queues = others.split(',').filter(|name| store::is_light_queue(name));
         let permits =
@@ -665,7 +663,7 @@ pub(crate) fn resource(
     name: Cow<'_, str>,
     actions: AclActionSet,
 ) -> AclResource<'_> {
-    let name = match protocol::lite::parse_queue_name(&name) {
+    let name = match lite::parse_queue_name(&name) {
         Some((parent, _)) if kind == AclResourceType::Topic => parent.to_owned().into(),
         _ => name,
     };

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use admin::AdminError;
 use broker_core::BrokerState;
-use broker_core::metadata::topic::placement::{ORDER_WRITER, OrderQueues, TopicPlacement};
+use broker_core::metadata::topic::placement::{ORDER_WRITER, TopicPlacement};
 use broker_core::metadata::topic::{Topic, perm};
 use futures::future::join_all;
+use protocol::placement::OrderQueues;
 use protocol::{RemotingCommand, request_code, response_code};
 use tokio_util::sync::CancellationToken;
 

@@ -355,7 +355,7 @@ impl BrokerState {
         entry_end: Option<u64>,
     ) -> Result<(), store::StoreError> {
         self.leases.remove_queues(|group, popped, id| {
-            let parent = store::split_lite_queue(popped).map(|(parent, _)| parent);
+            let parent = protocol::lite::parse_queue_name(popped).map(|(parent, _)| parent);
             parent == Some(topic) || id.source.topic(group, popped) == topic
         });
         let deleted = self.state_log.delete_topic(topic, entry_end);

@@ -239,11 +239,10 @@ impl GrpcGateway {
         };
         let response = link.send(&self.broker, subject.principal(), request).await;
         let response = RequestError::check(response.map_err(|_| no_message())?)?;
-        let read = match options.lite_client {
-            None => DeliveryStream::of_response,
-            Some(_) => DeliveryStream::of_lite_response,
-        };
-        read(&self.broker, group, &subject.topic, &response).ok_or_else(|| {
+        let is_lite = options.lite_client.is_some();
+        let stream =
+            DeliveryStream::of_response(&self.broker, group, &subject.topic, is_lite, &response);
+        stream.ok_or_else(|| {
             let text = "the response of the master cannot be read";
             Status::new(code::INTERNAL_SERVER_ERROR, text)
         })

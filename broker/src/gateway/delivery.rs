@@ -84,12 +84,23 @@ impl DeliveryStream {
         broker: &BrokerState,
         broker_name: &str,
         topic: &str,
+        is_lite: bool,
         response: &RemotingCommand,
     ) -> Option<Self> {
         let header: PopMessageResponseHeader = response.header().ok()?;
         let body = response.body.clone();
         let mut stream = Self::of_records(broker, topic, header.invisible_time, body);
         stream._memory = Some(broker.node.memory.responses.charge(response.body.len()));
+        stream.is_lite = is_lite;
+        if is_lite {
+            stream.add_lite_messages(broker_name, &header)?;
+        } else {
+            stream.add_batches(broker_name, &header)?;
+        }
+        Some(stream)
+    }
+
+    fn add_batches(&mut self, broker_name: &str, header: &PopMessageResponseHeader) -> Option<()> {
         // Each entry of these lists is the kind of the topic, the queue, and a value.
         let starts = header.start_offset_info.as_deref()?.split(';');
         let offsets = header.msg_offset_info.as_deref()?.split(';');
@@ -98,14 +109,14 @@ impl DeliveryStream {
             .split(';')
             .filter_map(|c| c.rsplit_once(' '))
             .collect();
-        let (mut all, mut end) = (records(&response.body), 0);
+        let (mut all, mut end) = (records(&self.records), 0);
         for (start, offsets) in starts.zip(offsets) {
             let (source, rest) = start.split_once(' ')?;
             let (queue, start) = rest.split_once(' ')?;
             let (begin, mut repeats) = (end, Vec::new());
             for offset in offsets.rsplit_once(' ')?.1.split(',') {
                 end += all.next()?.ok()?.size;
-                stream.count += 1;
+                self.count += 1;
                 let count = counts.get(&*format!("{source} qo{queue}%{offset}"));
                 repeats.extend(count.and_then(|count| count.parse::<u16>().ok()));
             }
@@ -113,24 +124,22 @@ impl DeliveryStream {
                 "{start} {} {} {} {source} {broker_name} {queue} ",
                 header.pop_time, header.invisible_time, header.revive_qid,
             );
-            stream.parts.push(DeliveredBatch {
+            self.parts.push(DeliveredBatch {
                 records: begin..end,
                 handle_prefix: handle,
                 repeats: repeats.into_iter(),
             });
         }
-        stream.parts.reverse();
-        Some(stream)
+        self.parts.reverse();
+        Some(())
     }
 
-    /// The same for a pop from lite topics, whose response has no batches.
-    pub(super) fn of_lite_response(
-        broker: &BrokerState,
+    /// The response to a pop from lite topics has no batches.
+    fn add_lite_messages(
+        &mut self,
         broker_name: &str,
-        topic: &str,
-        response: &RemotingCommand,
-    ) -> Option<Self> {
-        let header: PopMessageResponseHeader = response.header().ok()?;
+        header: &PopMessageResponseHeader,
+    ) -> Option<()> {
         let counts = header.order_count_info.as_deref()?.split(';');
         let repeats: Vec<u16> = counts
             .map(|entry| entry.rsplit(' ').next()?.parse().ok())
@@ -147,18 +156,13 @@ impl DeliveryStream {
             offset: 0,
             lite_topic: None,
         };
-        let body = &response.body;
-        Some(Self {
-            _memory: Some(broker.node.memory.responses.charge(body.len())),
-            count: repeats.len(),
-            parts: vec![DeliveredBatch {
-                records: 0..body.len(),
-                handle_prefix: handle.batch_prefix(),
-                repeats: repeats.into_iter(),
-            }],
-            is_lite: true,
-            ..Self::of_records(broker, topic, header.invisible_time, body.clone())
-        })
+        self.count = repeats.len();
+        self.parts.push(DeliveredBatch {
+            records: 0..self.records.len(),
+            handle_prefix: handle.batch_prefix(),
+            repeats: repeats.into_iter(),
+        });
+        Some(())
     }
 
     /// A stream without parts.

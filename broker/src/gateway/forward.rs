@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_core::client::ClientSession as _;
-use broker_core::metadata::topic::placement::OrderQueues;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
 use protocol::header::{NotifyUnsubscribeLiteRequestHeader, SendMessageRequestHeader};
 use protocol::message::MessageId;
+use protocol::placement::OrderQueues;
 use protocol::{RemotingCommand, request_code};
 
 use super::messages::TransactionId;

@@ -76,10 +76,9 @@ impl GrpcGateway {
             None => groups.clone(),
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
                 let parent = self.after_first_round(parent).await?;
-                let queues = parent.placement.as_ref().and_then(|p| p.queues.as_ref());
                 let names = change.lite_topic_set.iter();
                 names
-                    .filter_map(|name| Some(queues?.owner(name)?.0.to_owned()))
+                    .filter_map(|name| Some(parent.order_queues()?.owner(name)?.0.to_owned()))
                     .filter(|owner| owner != self.broker.node.name())
                     .collect()
             }

@@ -5,13 +5,13 @@ use std::borrow::Cow;
 use std::io::Read;
 
 use broker_core::metadata::topic::Topic;
-use broker_core::metadata::topic::placement::queue_of_key;
 use bytes::Bytes;
 use config::broker::BrokerConfig;
 use flate2::read::GzDecoder;
 use grpc::code;
 use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
 use protocol::message::{property, push_property, sys_flag};
+use protocol::placement::queue_of_key;
 use protocol::{lite, response_code};
 
 use crate::messaging::put::validate_lite_topic;
@@ -81,7 +81,7 @@ pub(super) const RESERVED: &[&str] = &[
     "ARRIVE_TIME",
     "DUP_INFO",
     "EXTEND_UNIQ_INFO",
-    "INNER_MULTI_QUEUE_OFFSET",
+    lite::QUEUE_OFFSETS_PROPERTY,
     "POP_CK_OFFSET",
     "1ST_POP_TIME",
     "TIMER_OUT_MS",

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_core::metadata::topic::Topic;
-use broker_core::metadata::topic::placement::OrderQueues;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
+use protocol::placement::OrderQueues;
 use protocol::request_code;
 
 use super::producer::failed;
@@ -72,7 +72,7 @@ impl GrpcGateway {
             Ok(topic) => topic,
             Err(status) => return Ok(vec![failed(status); count]),
         };
-        let Some(queues) = topic.placement.as_ref().and_then(|p| p.queues.as_ref()) else {
+        let Some(queues) = topic.order_queues() else {
             let text = "not all broker groups have told their queues of this topic yet";
             return Ok(vec![
                 failed(Status::new(code::HA_NOT_AVAILABLE, text));

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::metadata::topic::placement::OrderQueues;
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use grpc::code;
@@ -17,6 +16,7 @@ use protocol::header::{
     EndTransactionRequestHeader, RecallMessageRequestHeader, RecallMessageResponseHeader,
 };
 use protocol::message::sys_flag;
+use protocol::placement::OrderQueues;
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use smallvec::SmallVec;

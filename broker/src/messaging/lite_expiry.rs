@@ -10,8 +10,6 @@ use broker_core::BrokerState;
 use protocol::lite;
 use store::{LightQueueRemoval, PutError};
 
-/// Queues that are copied from the store at once.
-const PAGE_QUEUES: usize = 1024;
 /// One step ends after this many pages, or when this many queues have expired.
 const PAGES_PER_STEP: usize = 128;
 const REMOVALS_PER_STEP: usize = 8192;
@@ -94,7 +92,7 @@ impl LiteTopicExpiry {
             };
             let time = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
             let oldest = clock.now_ms().saturating_sub(time.max(config.min_lite_ttl));
-            let (page, next) = broker.store.light_queue_page(&parent, cursor, PAGE_QUEUES);
+            let (page, next) = broker.store.light_queue_page(&parent, cursor);
             expired.extend(page.into_iter().filter_map(|(queue, info)| {
                 let is_quiet = info.end_offset == info.max_offset;
                 (is_quiet && info.last_store_timestamp < oldest).then_some((queue, info.max_offset))

@@ -11,8 +11,6 @@ use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteGroupAttributes, parse_queue_name};
 use store::LightQueueInfo;
 
-/// Lite topics that are listed at once. Sends wait meanwhile.
-const PAGE_SIZE: usize = 1_024;
 /// Least length of the two rankings in which the oldest message is looked for.
 const MIN_RANKED: usize = 8;
 
@@ -44,7 +42,7 @@ impl LiteGroupLag {
         };
         let ranked = ranked.max(MIN_RANKED);
         let (mut largest, mut idlest) = (BinaryHeap::new(), BinaryHeap::new());
-        for (queue, info) in lite_queues(broker, attributes.parent) {
+        for (queue, info) in broker.store.light_queue_pages(attributes.parent).flatten() {
             let first = first_unacknowledged(broker, group, &attributes, &queue, info);
             let Some(first) = first.filter(|first| *first < info.max_offset) else {
                 continue;
@@ -119,7 +117,8 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
             first_unacknowledged(broker, group, attributes, queue, *info).is_none()
         })
     };
-    lite_queues(broker, parent)
+    let queues = broker.store.light_queue_pages(parent).flatten();
+    queues
         .filter(is_unclaimed)
         .map(|(_, info)| info.max_offset - info.min_offset)
         .sum()
@@ -145,19 +144,6 @@ pub(crate) fn first_unacknowledged(
             .max(info.min_offset)
             .min(info.max_offset)
     })
-}
-
-fn lite_queues<'a>(
-    broker: &'a BrokerState,
-    parent: &'a str,
-) -> impl Iterator<Item = (String, LightQueueInfo)> + 'a {
-    let mut cursor = Some(0);
-    let pages = std::iter::from_fn(move || {
-        let (page, next) = broker.store.light_queue_page(parent, cursor?, PAGE_SIZE);
-        cursor = next;
-        Some(page)
-    });
-    pages.flatten()
 }
 
 fn in_flight(broker: &BrokerState, group: &str, queue: &str) -> i64 {

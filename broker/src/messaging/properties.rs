@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
+use protocol::lite::{QUEUE_OFFSETS_PROPERTY, QUEUES_PROPERTY};
 use protocol::message::{
     NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, find_property, java_string_hash, next_separator,
     properties, property, push_property, remove_property,
@@ -14,8 +15,7 @@ use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
 use crate::request_error::RequestError;
 
 /// The light queues of a message, and its offsets in them.
-pub(super) const LIGHT_QUEUE_PROPERTIES: &[&str] =
-    &["INNER_MULTI_DISPATCH", "INNER_MULTI_QUEUE_OFFSET"];
+pub(super) const LIGHT_QUEUE_PROPERTIES: &[&str] = &[QUEUES_PROPERTY, QUEUE_OFFSETS_PROPERTY];
 
 /// What the broker looks at among a message's properties; texts as places within them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,7 +119,7 @@ const OWNED_BY_BROKER: [&str; 14] = [
     property::TRANSACTION_CHECK_TIMES,
     property::INNER_NUM,
     property::INNER_BASE,
-    "INNER_MULTI_QUEUE_OFFSET",
+    QUEUE_OFFSETS_PROPERTY,
     TIMER_DEL_UNIQKEY,
     TIMER_ROLL_TIMES,
     TIMER_ROLLED_FROM,
@@ -166,7 +166,7 @@ pub(super) fn inherit(out: &mut Vec<u8>, own: &[u8], inherited: &[u8]) {
 pub(super) fn light_queues(properties: &str) -> impl Iterator<Item = &str> {
     properties
         .split(char::from(PROPERTY_SEPARATOR))
-        .filter_map(|entry| entry.strip_prefix("INNER_MULTI_DISPATCH\u{1}"))
+        .filter_map(|entry| entry.strip_prefix(QUEUES_PROPERTY)?.strip_prefix('\u{1}'))
         .flat_map(|names| names.split(','))
         .filter(|name| store::is_light_queue(name))
 }

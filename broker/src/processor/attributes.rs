@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use broker_core::metadata::topic::placement::{ORDER_QUEUES, ORDER_WRITER, OrderQueues};
+use broker_core::metadata::topic::placement::ORDER_WRITER;
 use broker_core::metadata::topic::validate_name;
 use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_BROKER, PLACEMENT_CLUSTER};
 use protocol::lite;
+use protocol::placement::{ORDER_QUEUES, OrderQueues};
 use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
 type AttributeMap = BTreeMap<String, String>;

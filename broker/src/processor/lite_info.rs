@@ -74,8 +74,7 @@ pub(crate) fn get_lite_topic_info(
         .store
         .light_queue(&lite::queue_name(topic.name(), name));
     let subscribers = broker.lite.subscribers(topic.name(), name).into_iter();
-    let queues = topic.placement.as_ref().and_then(|p| p.queues.as_ref());
-    let owner = queues.and_then(|queues| queues.owner(name));
+    let owner = topic.order_queues().and_then(|queues| queues.owner(name));
     ok_json(&GetLiteTopicInfoResponseBody {
         subscriber: subscribers
             .map(|(group, client_id)| ClientGroup { client_id, group })

@@ -26,6 +26,7 @@ pub mod json;
 pub mod language;
 pub mod lite;
 pub mod message;
+pub mod placement;
 pub mod pull;
 pub mod quota;
 pub mod request_code;

@@ -62,7 +62,8 @@ pub fn queue_name(parent: &str, lite_topic: &str) -> String {
 
 /// The parent and the lite topic of a light queue; `None` for any other name.
 pub fn parse_queue_name(queue: &str) -> Option<(&str, &str)> {
-    queue.strip_prefix(QUEUE_PREFIX)?.split_once('$')
+    let (parent, name) = queue.strip_prefix(QUEUE_PREFIX)?.split_once('$')?;
+    (!parent.is_empty() && !name.is_empty()).then_some((parent, name))
 }
 
 /// The lite topic of a stored message with these properties, and its offset there.

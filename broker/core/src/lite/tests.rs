@@ -141,3 +141,16 @@ fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
         }
     }
 }
+
+/// The store cannot depend on the crate `protocol`, so it reads these names itself.
+#[test]
+fn the_store_finds_the_same_parent_in_the_name_of_a_queue() {
+    let regular = protocol::lite::queue_name("p", "a");
+    let odd = ["$p$a$b", "$p$", "$$a", "$$", "$p", "p$a"].map(|rest| format!("%LMQ%{rest}"));
+    for queue in odd.iter().chain([&regular]) {
+        let mut map = store::LightQueueMap::<u8>::default();
+        map.get_or_default(queue);
+        let parent = parse_queue_name(queue).map_or("", |(parent, _)| parent);
+        assert_eq!(Vec::from_iter(map.parents()), [parent], "{queue}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Light queues in the state log: their ends and offsets in snapshots, and their removal.
 
-use store::{LightQueueRemoval, PutError, split_lite_queue};
+use protocol::lite::parse_queue_name;
+use store::{LightQueueRemoval, PutError};
 
 use super::StateLog;
 use super::record::{
@@ -8,8 +9,6 @@ use super::record::{
 };
 use crate::metadata::offset::ConsumerOffsetRow;
 
-/// Queues that are copied from the store at once.
-const PAGE_QUEUES: usize = 1024;
 /// Limit of the names in one record of a removal. They are a property, which has 32 KiB at most.
 const MAX_REMOVED_BYTES: usize = 16 * 1024;
 
@@ -34,7 +33,7 @@ fn rows(group: Option<&str>, parent: &str, queues: Vec<(String, i64)>) -> Vec<St
             group: group.map(str::to_owned),
             queues: queues
                 .iter()
-                .filter_map(|(queue, offset)| Some((split_lite_queue(queue)?.1.into(), *offset)))
+                .filter_map(|(queue, offset)| Some((parse_queue_name(queue)?.1.into(), *offset)))
                 .collect(),
         })
     };
@@ -42,7 +41,7 @@ fn rows(group: Option<&str>, parent: &str, queues: Vec<(String, i64)>) -> Vec<St
 }
 
 fn parent_of(queue: &str) -> &str {
-    split_lite_queue(queue).map_or("", |(parent, _)| parent)
+    parse_queue_name(queue).map_or("", |(parent, _)| parent)
 }
 
 impl StateLog {
@@ -51,15 +50,12 @@ impl StateLog {
         self.offsets
             .visit_idle(|group, parent, page| out.extend(rows(Some(group), parent, page)));
         for parent in self.store.light_queue_parents() {
-            let mut cursor = Some(0);
-            while let Some(at) = cursor {
-                let (page, next) = self.store.light_queue_page(&parent, at, PAGE_QUEUES);
+            for page in self.store.light_queue_pages(&parent) {
                 let ends = page
                     .into_iter()
                     .filter(|(queue, _)| self.store.is_light_queue(queue))
                     .map(|(queue, info)| (queue, info.end_offset));
                 out.extend(rows(None, &parent, ends.collect()));
-                cursor = next;
             }
         }
     }

@@ -178,7 +178,9 @@ impl StateRow {
                 row.group == of_group && row.topic == of_topic && row.resets.contains(&queue_id)
             }
             Self::TopicDeleted { topic, .. } => {
-                *topic == store::split_lite_queue(of_topic).map_or(of_topic, |(parent, _)| parent)
+                *topic
+                    == protocol::lite::parse_queue_name(of_topic)
+                        .map_or(of_topic, |(parent, _)| parent)
             }
             Self::GroupDeleted { group, .. } => group == of_group,
             _ => false,

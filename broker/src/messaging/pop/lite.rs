@@ -3,7 +3,6 @@
 //! looks only at the lite topics in its client's ready list ([`broker_core::lite`]).
 
 use broker_core::BrokerState;
-use broker_core::ack::SendAckLevel;
 use broker_core::lite::LiteClientKey;
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::queue::{
@@ -28,8 +27,6 @@ use crate::messaging::{leases, pull};
 const QUEUE: PopQueueId = PopQueueId::LITE;
 /// Most lite topics that one attempt looks at, so that it does not keep its thread for long.
 const MAX_EXAMINED: usize = 256;
-/// Lite topics that a scan copies from the store at once.
-const SCAN_PAGE: usize = 1024;
 
 /// The client of a pop from lite topics.
 pub(crate) struct LiteConsumer {
@@ -78,11 +75,7 @@ pub(super) fn attempt(
         inner: PopCollector::new(broker, job, memory),
         lease_topic,
         may_block,
-        target: DurabilityTarget {
-            level: SendAckLevel::Confirmed,
-            end: 0,
-            era: broker.acks.epoch(),
-        },
+        target: DurabilityTarget::nothing(broker),
     };
     let (mut served, mut otherwise) = (Vec::new(), PopAttemptOutcome::More);
     for _ in 0..MAX_EXAMINED {
@@ -137,16 +130,11 @@ fn scan(broker: &BrokerState, LiteClientKey { parent, group, .. }: LiteClientKey
     if !broker.lite.begin_scan(parent, group) {
         return;
     }
-    let mut cursor = Some(0);
-    while let Some(at) = cursor {
-        let (page, next) = broker.store.light_queue_page(parent, at, SCAN_PAGE);
-        for (queue, info) in page {
-            let committed = broker.metadata.offsets.query(group, &queue, 0);
-            if committed.unwrap_or(0) < info.max_offset {
-                broker.wake_consumers(&queue, group);
-            }
+    for (queue, info) in broker.store.light_queue_pages(parent).flatten() {
+        let committed = broker.metadata.offsets.query(group, &queue, 0);
+        if committed.unwrap_or(0) < info.max_offset {
+            broker.wake_consumers(&queue, group);
         }
-        cursor = next;
     }
 }
 

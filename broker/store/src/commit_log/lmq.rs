@@ -51,8 +51,9 @@ pub fn is_light_queue(topic: &str) -> bool {
         && !topic.contains(['/', '\0'])
 }
 
-/// Parent topic and lite topic of a light queue named `%LMQ%$parent$name`.
-pub fn split_lite_queue(queue: &str) -> Option<(&str, &str)> {
+/// Parent topic and lite topic of a light queue named `%LMQ%$parent$name`. Other crates use
+/// `protocol::lite::parse_queue_name`; a test in `broker-core` checks that both agree.
+pub(crate) fn split_lite_queue(queue: &str) -> Option<(&str, &str)> {
     let (parent, name) = queue.strip_prefix(LITE_QUEUE_PREFIX)?.split_once('$')?;
     (!parent.is_empty() && !name.is_empty()).then_some((parent, name))
 }

@@ -49,17 +49,28 @@ impl MessageStore {
         self.queues.light.parents()
     }
 
-    /// At most `limit` light queues of one of the [parents](Self::light_queue_parents), with their
-    /// full names and in no order. Begin with the cursor 0; the second result is the next one, or
-    /// `None` at the end. A page can be empty although more follow. Messages wait meanwhile, so
-    /// `limit` should not be more than a few thousand.
+    /// Some light queues of one of the [parents](Self::light_queue_parents), with their full names
+    /// and in no order. Begin with the cursor 0; the second result is the next one, or `None` at
+    /// the end. A page can be empty although more follow. Messages wait while one is copied.
     pub fn light_queue_page(
         &self,
         parent: &str,
         cursor: usize,
-        limit: usize,
     ) -> (Vec<(String, LightQueueInfo)>, Option<usize>) {
-        self.queues.light.page(parent, cursor, limit)
+        self.queues.light.page(parent, cursor, PAGE_QUEUES)
+    }
+
+    /// All [pages](Self::light_queue_page) of a parent. Each is copied when it is needed.
+    pub fn light_queue_pages<'a>(
+        &'a self,
+        parent: &'a str,
+    ) -> impl Iterator<Item = Vec<(String, LightQueueInfo)>> + 'a {
+        let mut cursor = Some(0);
+        std::iter::from_fn(move || {
+            let (page, next) = self.light_queue_page(parent, cursor?);
+            cursor = next;
+            Some(page)
+        })
     }
 
     /// Appends a record that removes light queues when it becomes visible: here, on every copy of
@@ -136,11 +147,8 @@ impl MessageStore {
         remove(Vec::from_iter(
             light.info(topic).map(|info| (topic.to_owned(), info)),
         ))?;
-        let mut cursor = (!topic.is_empty()).then_some(0);
-        while let Some(at) = cursor {
-            let (page, next) = light.page(topic, at, PAGE_QUEUES);
-            remove(page)?;
-            cursor = next;
+        if !topic.is_empty() {
+            self.light_queue_pages(topic).try_for_each(remove)?;
         }
         Ok(())
     }

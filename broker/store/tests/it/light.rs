@@ -130,7 +130,7 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
     assert_eq!(store.light_queue_count(), model.len());
     let of_t = model.keys().filter(|q| q.starts_with("%LMQ%$t$")).count();
     assert_eq!(store.lite_queue_count("t"), of_t);
-    assert_eq!(store.light_queue_page("t", 0, 9).0.len(), of_t);
+    assert_eq!(store.light_queue_pages("t").flatten().count(), of_t);
 }
 
 /// With retention, the index is the only place that knows where some queues end. So a history

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use broker::Broker;
-use broker_core::metadata::topic::placement::queue_of_key;
 use harness::{TIMEOUT, name_server_config};
 use namesrv::{NameServer, NamesrvConfig};
+use protocol::placement::queue_of_key;
 use tempfile::TempDir;
 
 use super::shared_service::{PERMISSIONS, with_accounts};

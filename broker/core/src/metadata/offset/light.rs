@@ -8,7 +8,8 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use store::{LightQueueMap, split_lite_queue};
+use protocol::lite::parse_queue_name;
+use store::LightQueueMap;
 
 use super::{ConsumerOffsetCell, ConsumerOffsetManager, GroupTopicOffsets, LoggedOffsetTable};
 
@@ -39,7 +40,7 @@ pub(super) enum ConsumerOffsetPlace {
 
 /// Whether `queue` is a lite queue of this topic.
 pub(super) fn is_lite_queue_of(queue: &str, topic: &str) -> bool {
-    split_lite_queue(queue).is_some_and(|(parent, _)| parent == topic)
+    parse_queue_name(queue).is_some_and(|(parent, _)| parent == topic)
 }
 
 /// Sets an offset, or removes it if it is negative.
@@ -180,7 +181,7 @@ impl ConsumerOffsetManager {
     pub(crate) fn remove_lite_queues(&self, queues: &[&str]) {
         let parents: BTreeSet<&str> = queues
             .iter()
-            .filter_map(|queue| Some(split_lite_queue(queue)?.0))
+            .filter_map(|queue| Some(parse_queue_name(queue)?.0))
             .collect();
         let mut groups = BTreeSet::new();
         for (group, idle) in self.idle.read().iter() {
@@ -191,7 +192,7 @@ impl ConsumerOffsetManager {
         let keys = self.light_cells.lock();
         for (group, queue) in keys.new.iter().chain(&keys.retried) {
             let is_of_parent = |(parent, _)| parents.contains(parent);
-            if split_lite_queue(queue).is_some_and(is_of_parent) && !groups.contains(group) {
+            if parse_queue_name(queue).is_some_and(is_of_parent) && !groups.contains(group) {
                 groups.insert(group.clone());
             }
         }

@@ -617,7 +617,7 @@ impl ConsumerOffsetManager {
             .get(group)
             .into_iter()
             .flatten()
-            .filter(|(topic, _)| store::split_lite_queue(topic).is_none())
+            .filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
             .filter(|(_, cell)| !cell.offsets.lock().committed.is_empty())
             .map(|(topic, _)| topic.to_string())
             .collect();

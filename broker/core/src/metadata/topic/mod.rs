@@ -22,10 +22,11 @@ use protocol::constants::{
     AUTO_CREATE_TOPIC_KEY_TOPIC, DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX,
 };
 use protocol::lite;
+use protocol::placement::{OrderQueues, is_placed};
 use protocol::quota::Quota;
 use store::{Clock, ConsumeQueue, MessageStore};
 
-use self::placement::{PlacementRounds, TopicPlacement, is_placed};
+use self::placement::{PlacementRounds, TopicPlacement};
 pub use self::table::TopicTable;
 use self::table::{TopicSet, TopicsFile};
 use crate::config_file;
@@ -211,6 +212,11 @@ impl Topic {
     /// The topic's name.
     pub fn name(&self) -> &str {
         &self.config.topic_name
+    }
+
+    /// The write queues of all broker groups, if they count for this topic and are known.
+    pub fn order_queues(&self) -> Option<&OrderQueues> {
+        self.placement.as_ref()?.queues.as_ref()
     }
 
     /// The queue for a message that was sent a while ago: the topic may have fewer queues now, and
