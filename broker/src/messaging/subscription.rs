@@ -12,7 +12,7 @@ use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use protocol::pull::PullHeader;
 use protocol::static_topic::LOGICAL_FIELD;
-use protocol::{RemotingCommand, request_code, response_code};
+use protocol::{RemotingCommand, lite, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
@@ -296,11 +296,10 @@ fn subscription(
             format!("the consumer group[{group}] can not consume by broadcast way"),
         ));
     }
-    if broker
-        .metadata
-        .groups
-        .is_forbidden(group, &header.topic, READ_FORBIDDEN_BIT)
-    {
+    let is_forbidden =
+        |topic: &str| (broker.metadata.groups).is_forbidden(group, topic, READ_FORBIDDEN_BIT);
+    let lite = lite::parse_queue_name(&header.topic);
+    if is_forbidden(&header.topic) || lite.is_some_and(|(parent, _)| is_forbidden(parent)) {
         return Err(RequestError::forbidden(
             forbidden::SUBSCRIPTION,
             format!(

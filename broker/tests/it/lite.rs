@@ -431,6 +431,43 @@ async fn refusals_name_the_attribute_or_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pull_of_a_lite_topic_obeys_the_settings_of_its_parent() {
+    const QUEUE: &str = "%LMQ%$chat$a";
+    let rig = TestBroker::builder().config(|config| config.enable_lmq = true);
+    let rig = rig.start().await;
+    succeed(&rig.admin, parent_request()).await;
+    produce(&rig, &["a0", "a1"]).await;
+    rig.admin.until_pulled("G", QUEUE, 0, 1).await;
+
+    succeed(&rig.admin, parent_request().with_ext("perm", "2")).await;
+    let refused = rig.admin.pull("G", QUEUE, 0, 0).await;
+    assert_eq!(refused.code, response_code::NO_PERMISSION);
+
+    let quota = "+quota.messagesOutPerSecond=1";
+    succeed(&rig.admin, parent_request().with_ext("attributes", quota)).await;
+    let limited = rig.admin.until_pulled("G", QUEUE, 0, 0).await;
+    assert_eq!(records(&limited).count(), 1);
+
+    // As upstream, only a pull that relies on the subscription of a heartbeat is checked for this.
+    let heartbeat = json!({"clientID": "one", "consumerDataSet": [{
+        "groupName": "G",
+        "subscriptionDataSet": [{"topic": QUEUE, "subString": "*"}],
+    }]});
+    let heartbeat = RemotingCommand::request(code::HEART_BEAT).with_body(heartbeat.to_string());
+    succeed(&rig.admin, heartbeat).await;
+    let forbid = [("group", "G"), ("topic", "chat"), ("readable", "false")];
+    succeed(
+        &rig.admin,
+        request(code::UPDATE_AND_GET_GROUP_FORBIDDEN, &forbid),
+    )
+    .await;
+    let pull = harness::pull_request("G", QUEUE, 0, 0, "", 0).with_ext("sysFlag", "0");
+    let refused = rig.admin.send(pull).await;
+    assert_eq!(refused.ext("forbiddenType"), Some("5"), "{refused:?}");
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_lite_topics_are_looked_at_when_the_leases_have_been_read() {
     let (rig, _) = start(&[]).await;
     let state = &rig.broker.state;

@@ -392,10 +392,16 @@ impl TopicConfigManager {
         known.or_else(|| self.light_queue(topic))
     }
 
-    /// The topic of a light queue. Each exists, with one queue, and none is in the table.
+    /// The topic of a light queue. Each exists, with one queue, and none is in the table. That of a
+    /// lite topic has the permission and the quota of its parent.
     pub fn light_queue(&self, topic: &str) -> Option<Arc<Topic>> {
         (self.serves_light_queues && store::is_light_queue(topic)).then(|| {
-            let topic = Topic::new(TopicConfig::new(topic, 1, perm::READ | perm::WRITE), None);
+            let mut topic = Topic::new(TopicConfig::new(topic, 1, perm::READ | perm::WRITE), None);
+            let (table, lite) = (self.table.load(), lite::parse_queue_name(topic.name()));
+            if let Some(parent) = lite.and_then(|(parent, _)| table.get(parent)) {
+                topic.config.perm &= parent.config.perm;
+                topic.quota.clone_from(&parent.quota);
+            }
             topic.set_registered();
             Arc::new(topic)
         })
