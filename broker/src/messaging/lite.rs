@@ -83,7 +83,12 @@ pub(crate) fn change_subscriptions(
     if matches!(action, PartialAdd | PartialRemove) {
         leases::wait_loaded(broker)?;
     }
-    let outcome = broker.lite.change(key, action, names, rules, connection)?;
+    let parent = broker.metadata.topics.get(key.parent);
+    let is_owner = |name: &str| {
+        let owner = parent.as_ref().and_then(|p| p.order_queues()?.owner(name));
+        owner.is_none_or(|(group, _)| group == broker.node.name())
+    };
+    let outcome = (broker.lite).change(key, action, names, rules, is_owner, connection)?;
     let attributes = attributes.ok();
     match action {
         PartialAdd => {
@@ -138,7 +143,7 @@ fn seek(broker: &BrokerState, key: LiteClientKey<'_>, name: &str, option: LiteOf
     leases::reset(broker, key.group, &queue, 0, target);
 }
 
-/// If the notice does not arrive, the client's next complete set causes another.
+/// If the notice does not arrive, the client's next complete set causes another at the owner.
 fn notify_unsubscribe(broker: &BrokerState, group: &str, eviction: LiteEviction) {
     let connections = &broker.clients.connections;
     if let Some(session) = connections.session(eviction.connection) {

@@ -363,6 +363,24 @@ impl LiteSubscriptions {
         }
     }
 
+    /// Refuses to add so many names that a quota is exceeded whichever they are. So the quotas also
+    /// limit for how long [`Self::plan`] keeps the table locked.
+    fn check_count(
+        &self,
+        client: &LiteClient,
+        names: usize,
+        rules: LiteSubscriptionRules,
+    ) -> Result<(), LiteQuotaExceeded> {
+        let new = names.saturating_sub(client.subscribed.len() + client.evicted.len());
+        if new > 0 && client.subscribed.len() + new > rules.client_quota {
+            Err(LiteQuotaExceeded::Client(rules.client_quota))
+        } else if new > rules.broker_quota.max(self.subscriptions) {
+            Err(LiteQuotaExceeded::Broker(rules.broker_quota))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Decides what a request changes.
     fn plan(
         &self,
@@ -370,18 +388,25 @@ impl LiteSubscriptions {
         action: LiteSubscriptionAction,
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules,
+        is_owner: impl Fn(&str) -> bool,
     ) -> Result<(Vec<LiteSubscriptionRow>, LiteSubscriptionOutcome), LiteQuotaExceeded> {
         use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
         use LiteSubscriptionState::{Ended, Evicted, Subscribed};
         let unknown = LiteClient::default();
         let client = self.client(key).unwrap_or(&unknown);
+        let to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
+        self.check_count(client, to_add.map_or(0, BTreeSet::len), rules)?;
         let known = client.subscribed.iter().chain(&client.evicted);
         let known = known.map(|name| &**name);
-        let named = names.iter().map(String::as_str);
         let ended: Vec<&str> = match action {
             PartialAdd => Vec::new(),
-            PartialRemove => named
-                .clone()
+            // The shorter of the two lists is walked through.
+            PartialRemove if names.len() > client.subscribed.len() + client.evicted.len() => {
+                known.filter(|name| names.contains(*name)).collect()
+            }
+            PartialRemove => names
+                .iter()
+                .map(String::as_str)
                 .filter(|name| client.subscribed.contains(*name) || client.evicted.contains(*name))
                 .collect(),
             CompleteAdd => known.filter(|name| !names.contains(*name)).collect(),
@@ -390,13 +415,18 @@ impl LiteSubscriptions {
         let (mut added, mut outcome) = (Vec::new(), LiteSubscriptionOutcome::default());
         let group = self.group(key.parent, key.group);
         let (mut rows, mut taken_over) = (LiteSubscriptionRow::all(key, Ended, &ended), 0);
-        for name in named.filter(|_| matches!(action, PartialAdd | CompleteAdd)) {
+        for name in to_add.into_iter().flatten().map(String::as_str) {
             let eviction = |client: Arc<str>, connection| LiteEviction {
                 client,
                 connection,
                 lite_topic: name.to_owned(),
             };
-            if action == CompleteAdd && rules.is_exclusive && client.evicted.contains(name) {
+            // Only the owner is sure that the client has not subscribed again since its eviction.
+            if action == CompleteAdd
+                && rules.is_exclusive
+                && client.evicted.contains(name)
+                && is_owner(name)
+            {
                 let missed = eviction(key.client.into(), client.connection);
                 outcome.evictions.push(missed);
                 continue;
@@ -468,6 +498,7 @@ impl LiteSubscriptionTable {
 
     /// Changes the subscriptions of a client. Notices go to `connection` from now on, unless it is
     /// 0. The client gets no message until [`Self::resume`], so that offsets can be moved first.
+    /// `is_owner` says whether a lite topic belongs to this broker group; others may miss a change.
     ///
     /// # Errors
     ///
@@ -478,6 +509,7 @@ impl LiteSubscriptionTable {
         action: LiteSubscriptionAction,
         names: &BTreeSet<String>,
         rules: LiteSubscriptionRules,
+        is_owner: impl Fn(&str) -> bool,
         connection: u64,
     ) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
         self.update(|table| {
@@ -487,7 +519,7 @@ impl LiteSubscriptionTable {
             if let Some(client) = table.client_mut(key) {
                 client.last_access = self.clock.monotonic();
             }
-            let (rows, mut outcome) = table.plan(key, action, names, rules)?;
+            let (rows, mut outcome) = table.plan(key, action, names, rules, is_owner)?;
             table.insert_client(key);
             table.commit(rows);
             if let Some(client) = table.client_mut(key) {

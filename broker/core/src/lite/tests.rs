@@ -33,7 +33,7 @@ fn change(
     rules: LiteSubscriptionRules,
 ) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
     let names = names.chars().map(String::from).collect();
-    let outcome = table.change(key(client), action, &names, rules, 7)?;
+    let outcome = table.change(key(client), action, &names, rules, |_| true, 7)?;
     table.resume(key(client), &PullRequestHoldService::default());
     Ok(outcome)
 }
@@ -87,6 +87,53 @@ fn an_evicted_client_is_told_until_its_set_agrees() {
 }
 
 #[test]
+fn a_group_that_may_have_missed_a_new_subscription_repeats_no_eviction() {
+    let table = table();
+    change(&table, "1", PartialAdd, "ab", EXCLUSIVE).unwrap();
+    change(&table, "2", PartialAdd, "ab", EXCLUSIVE).unwrap();
+    let names = ["a", "b"].map(String::from).into();
+    let outcome = table.change(
+        key("1"),
+        CompleteAdd,
+        &names,
+        EXCLUSIVE,
+        |name| name == "b",
+        7,
+    );
+    let told = outcome.unwrap().evictions.into_iter().map(|e| e.lite_topic);
+    assert_eq!(String::from_iter(told), "b");
+    assert_eq!(subscribed(&table, "1"), "a");
+}
+
+#[test]
+fn a_list_that_cannot_fit_is_refused_before_its_names_are_looked_at() {
+    let table = table();
+    change(&table, "1", PartialAdd, "a", EXCLUSIVE).unwrap();
+    change(&table, "2", PartialAdd, "ab", EXCLUSIVE).unwrap();
+    let names = "abcdefg".chars().map(String::from).collect();
+    for (client_quota, expected) in [
+        (3, LiteQuotaExceeded::Client(3)),
+        (usize::MAX, LiteQuotaExceeded::Broker(4)),
+    ] {
+        let rules = LiteSubscriptionRules {
+            client_quota,
+            ..EXCLUSIVE
+        };
+        let is_owner = |name: &str| -> bool { panic!("{name} was looked at") };
+        let refused = table.change(key("1"), CompleteAdd, &names, rules, is_owner, 7);
+        assert_eq!(refused, Err(expected));
+    }
+    let lowered = LiteSubscriptionRules {
+        is_exclusive: true,
+        client_quota: 1,
+        broker_quota: 1,
+    };
+    change(&table, "2", CompleteAdd, "bc", lowered).unwrap();
+    let outcome = change(&table, "2", PartialRemove, "acdefg", lowered).unwrap();
+    assert_eq!(outcome.removed, ["c"]);
+}
+
+#[test]
 fn a_busy_lite_topic_does_not_pass_the_others() {
     let (table, held) = (table(), PullRequestHoldService::default());
     change(&table, "1", PartialAdd, "abc", RULES).unwrap();
@@ -104,7 +151,7 @@ fn a_client_gets_nothing_while_its_offsets_may_move() {
     let table = table();
     let names = BTreeSet::from(["a".to_owned()]);
     table
-        .change(key("1"), PartialAdd, &names, RULES, 0)
+        .change(key("1"), PartialAdd, &names, RULES, |_| true, 0)
         .unwrap();
     assert_eq!(take_all(&table, "1"), "");
     table.resume(key("1"), &PullRequestHoldService::default());
