@@ -70,6 +70,10 @@ async fn a_group_lags_in_its_own_lite_topics_and_the_others_keep_a_broker_too() 
     }
     let stats = admin.group_stats("agents", None).await.unwrap().unwrap();
     assert_eq!(consumer_lag(&stats), 6);
+    for (topic, lag) in [("chat", Some(6)), ("other", None)] {
+        let stats = admin.consume_stats(broker, "agents", Some(topic)).await;
+        assert_eq!(stats.unwrap().lite_lag, lag, "{topic}");
+    }
     let metrics = rig.broker.metrics();
     let is_lag = |line: &&str| line.starts_with("rocketmq_consumer_lag_messages{");
     let lag = metrics.lines().find(is_lag).unwrap();

@@ -14,7 +14,7 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
-use crate::messaging::lite_lag::{LiteGroupLag, is_parent_of};
+use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
@@ -27,10 +27,11 @@ pub(crate) fn get_consume_stats(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
-    let topics: BTreeSet<String> = match (
+    let asked = (
         request.text_or_blank("topic"),
         request.text_or_blank("topicList"),
-    ) {
+    );
+    let topics: BTreeSet<String> = match asked {
         ("", "") => broker.metadata.offsets.topics_of_group(group),
         ("", list) => list
             .split(TOPIC_LIST_SEPARATOR)
@@ -40,17 +41,14 @@ pub(crate) fn get_consume_stats(
         (topic, _) => BTreeSet::from([topic.to_owned()]),
     };
     let mut stats = ConsumeStats::default();
-    let (one, listed) = (
-        request.text_or_blank("topic"),
-        request.text_or_blank("topicList"),
-    );
-    let is_asked =
-        |lag: &LiteGroupLag| one.is_empty() && listed.is_empty() || topics.contains(&lag.parent);
-    let lite = LiteGroupLag::of(broker, group, 0).filter(is_asked);
-    if let Some(lag) = &lite {
+    let is_asked = |parent: String| asked == ("", "") || topics.contains(&parent);
+    if bound_parent(broker, group).is_some_and(is_asked)
+        && let Some(lag) = LiteGroupLag::of(broker, group, 0)
+    {
         stats.lite_lag = Some(lag.messages);
         stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent, group);
+        stats.lite_lag_top_k = lag.top_by_count;
     }
     for name in topics {
         let Some(topic) = subscribed_topic(broker, group, &name) else {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::{join, join_all, join3};
 use protocol::body::*;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::lite::LiteGroupAttributes;
 use protocol::message::property;
 use protocol::version_name;
 use serde::Serialize;
@@ -12,6 +13,7 @@ use serde::Serialize;
 use crate::client::AdminClient;
 use crate::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisInput, findings};
 use crate::error::{Result, UnresponsiveBrokers};
+use crate::lite::LiteLagSummary;
 use crate::message::MessageExt;
 use crate::produce::now_ms;
 use crate::progress::QueueProgressRow;
@@ -32,6 +34,8 @@ pub struct GroupSnapshot {
     pub masters: BTreeMap<String, String>,
     /// The progress in all queues.
     pub queues: Vec<QueueProgressRow>,
+    /// The statistics of each broker that has responded, for the lag in lite topics.
+    pub stats: Vec<ConsumeStats>,
     /// The group's settings, where it exists.
     pub configs: BTreeMap<String, SubscriptionGroupConfig>,
     /// The members on each broker that has responded.
@@ -61,6 +65,8 @@ pub struct GroupDescription {
     pub subscriptions: Vec<SubscriptionData>,
     /// The progress in all queues.
     pub queues: Vec<QueueProgressRow>,
+    /// `None` unless it is a group of lite consumers.
+    pub lite: Option<LiteLagSummary>,
     /// The settings on the first broker.
     pub settings: Option<SubscriptionGroupConfig>,
     /// Brokers whose queues are missing.
@@ -145,6 +151,9 @@ impl GroupSnapshot {
             });
         }
         let settings = self.configs.values().next().cloned();
+        let mut configs = self.configs.values();
+        let bound = configs.find_map(|config| LiteGroupAttributes::of(&config.attributes));
+        let lite = bound.and_then(|bound| LiteLagSummary::of(bound.parent, &self.stats));
         self.configs.retain(|_, config| !config.consume_enable);
         let first = self.connections.values().flatten().next();
         let responded = !self.connections.is_empty();
@@ -171,6 +180,7 @@ impl GroupSnapshot {
             consume_type: first.map(|connection| connection.consume_type.to_string()),
             subscriptions,
             queues: self.queues,
+            lite,
             settings,
             missing: self.missing,
         })
@@ -213,10 +223,13 @@ impl AdminClient {
         let responses = join_all(requests).await;
         for (broker, (progress, members, config)) in snapshot.masters.keys().zip(responses) {
             match progress {
-                Ok(progress) => snapshot.queues.extend(progress.rows(|queue| {
-                    let row = before.iter().find(|row| row.queue == *queue)?;
-                    Some(row.consumer_offset)
-                })),
+                Ok(progress) => {
+                    snapshot.queues.extend(progress.rows(|queue| {
+                        let row = before.iter().find(|row| row.queue == *queue)?;
+                        Some(row.consumer_offset)
+                    }));
+                    snapshot.stats.push(progress.stats);
+                }
                 Err(error) => snapshot.missing.add(broker, error.code().is_some()),
             }
             if let Ok(members) = members {

@@ -46,7 +46,7 @@ pub use self::client::AdminClient;
 pub use self::describe::{ConsumerRow, GroupDescription, GroupSnapshot};
 pub use self::diagnosis::{ConsumerDiagnosisFinding, ConsumerDiagnosisSeverity, DIAGNOSIS_TEXTS};
 pub use self::error::{AdminError, Result, UnresponsiveBrokers};
-pub use self::lite::merge_lite_lag;
+pub use self::lite::{LiteLagSummary, merge_lite_lag};
 pub use self::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageQuery, track_type};
 pub use self::names::*;
 pub use self::offset::{OffsetResetRow, OffsetResetTarget, QueueReset};

@@ -6,9 +6,39 @@
 use protocol::body::*;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code};
+use serde::Serialize;
 
 use crate::client::{AdminClient, request};
 use crate::error::Result;
+
+/// What a group has not acknowledged in its lite topics, on all brokers that have responded.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LiteLagSummary {
+    /// The topic to which the group is bound.
+    pub parent_topic: String,
+    /// The number of these messages.
+    pub total_lag_count: i64,
+    /// The age of the oldest, in milliseconds.
+    pub lag_ms: i64,
+    /// The few lite topics of each broker that have the most, in descending order.
+    pub lag_count_top_k: Vec<LiteLagInfo>,
+}
+
+impl LiteLagSummary {
+    /// `None` unless a broker reports such a lag, which Apache's brokers never do.
+    pub(crate) fn of(parent: &str, brokers: &[ConsumeStats]) -> Option<Self> {
+        let rows = brokers.iter().flat_map(|stats| &stats.lite_lag_top_k);
+        let mut rows = Vec::from_iter(rows.cloned());
+        rows.sort_by_key(|row| std::cmp::Reverse(row.lag_count));
+        Some(Self {
+            parent_topic: parent.to_owned(),
+            total_lag_count: brokers.iter().filter_map(|stats| stats.lite_lag).sum(),
+            lag_ms: brokers.iter().filter_map(|stats| stats.lite_lag_ms).max()?,
+            lag_count_top_k: rows,
+        })
+    }
+}
 
 impl AdminClient {
     /// Counts of all lite topics and subscriptions.

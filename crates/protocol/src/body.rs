@@ -1326,6 +1326,10 @@ bodies! {
         /// The age of the oldest of them, in milliseconds. Upstream does not have this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_lag_ms: Option<i64>,
+        /// The few lite topics with the most of them, in descending order. Upstream does not have
+        /// this field.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        lite_lag_top_k: Vec<LiteLagInfo>,
     }
 
     /// Answer to GET_BROKER_CONSUME_STATS (317).

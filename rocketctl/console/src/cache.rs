@@ -36,8 +36,6 @@ const EVICT_AFTER: Duration = Duration::from_secs(600);
 const MAX_POINTS: usize = 360;
 /// Trends that are kept at the same time.
 const MAX_TRENDS: usize = 2_000;
-/// Lite topics that each broker names in the lag of a group.
-const LITE_LAG_ROWS: i32 = 20;
 
 /// How old a response may be on a page about one thing, and in a list.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
@@ -359,7 +357,6 @@ pub(crate) struct ConsoleClusterCache {
     held: TtlCache<PendingMessageStats>,
     parent_topics: TtlCache<GetParentTopicInfoResponseBody>,
     lite_topics: TtlCache<GetLiteTopicInfoResponseBody>,
-    lite_lags: TtlCache<GetLiteGroupInfoResponseBody>,
     searches: TtlCache<BTreeMap<String, String>>,
     newest: TtlCache<Vec<String>>,
     trends: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
@@ -398,7 +395,6 @@ impl ConsoleClusterCache {
             held: TtlCache::default(),
             parent_topics: TtlCache::default(),
             lite_topics: TtlCache::default(),
-            lite_lags: TtlCache::default(),
             searches: TtlCache::default(),
             newest: TtlCache::default(),
             trends: Mutex::default(),
@@ -575,22 +571,6 @@ impl AdminResponseCacheReader {
         };
         let known = &self.cluster.lite_topics;
         known.get(self, address, &subject, DETAIL_TTL, ask).await
-    }
-
-    /// The lite topics in which a group has the most lag.
-    pub(crate) async fn lite_lag(
-        &self,
-        address: &str,
-        group: &str,
-    ) -> CachedAdminResponse<GetLiteGroupInfoResponseBody> {
-        let (broker, name) = (address.to_owned(), group.to_owned());
-        let ask = |admin: AdminClient| async move {
-            admin
-                .lite_group_info(&broker, &name, None, LITE_LAG_ROWS)
-                .await
-        };
-        let known = &self.cluster.lite_lags;
-        known.get(self, address, group, DETAIL_TTL, ask).await
     }
 
     /// The groups that consume a topic.

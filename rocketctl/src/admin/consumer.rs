@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use admin::{AdminClient, GroupDescription, GroupSummary, OffsetResetTarget, consumer_lag};
+use admin::{
+    AdminClient, GroupDescription, GroupSummary, LiteLagSummary, OffsetResetTarget, consumer_lag,
+};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{MessageQueue, TopicRouteData};
@@ -134,7 +136,12 @@ fn print_description(group: &GroupDescription) {
             or_dash(row.member.as_ref()),
         ]);
     }
-    say!("{}", table.text());
+    if group.lite.is_none() || !group.queues.is_empty() {
+        say!("{}", table.text());
+    }
+    if let Some(lite) = &group.lite {
+        print_lite_lag(lite);
+    }
     for member in group.members.iter().flatten() {
         let (id, address) = (sanitize(&member.client_id), &member.address);
         say!(
@@ -161,6 +168,24 @@ fn print_description(group: &GroupDescription) {
     if group.reports_missing {
         say!("Note: Some members do not report their queues, so the diagnosis is incomplete.");
     }
+}
+
+fn print_lite_lag(lite: &LiteLagSummary) {
+    let (parent, lag) = (sanitize(&lite.parent_topic), lite.total_lag_count);
+    if lag == 0 {
+        say!("Lag in the lite topics of {parent}: 0");
+        return;
+    }
+    let age = format_duration(Duration::from_millis(lite.lag_ms.unsigned_abs()));
+    say!("Lag in the lite topics of {parent}: {lag}, lag time {age}. The most is in:");
+    let mut table = TextTable::new(["LITE TOPIC", "LAG"]);
+    for row in &lite.lag_count_top_k {
+        table.row([
+            sanitize(&row.lite_topic).into_owned(),
+            row.lag_count.to_string(),
+        ]);
+    }
+    say!("{}", table.text());
 }
 
 /// Fails if every master says that it does not have the group.

@@ -289,4 +289,6 @@ fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
         "broker-1 dispatched",
     );
     assert_eq!(sum(&cluster.json("consumer list"), "lag"), 5);
+    shows("consumer describe agents", "lite topics of chat: 5,");
+    shows("consumer describe agents", "LITE TOPIC LAG s1 3 s2 2");
 }

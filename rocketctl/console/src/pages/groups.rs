@@ -1,7 +1,6 @@
 //! Consumer groups: their members, and how far they are behind.
 
 use admin::{ConsumeProgress, GroupDescription, QueueProgressRow, UnresponsiveBrokers};
-use protocol::body::GetLiteGroupInfoResponseBody;
 use serde::Serialize;
 
 use super::topics::{SMALL_BACKLOG, percent};
@@ -52,8 +51,6 @@ pub(crate) struct ConsumerGroupDetailPage {
     pub(crate) trend: Vec<(i64, i64)>,
     #[serde(flatten)]
     pub(crate) group: GroupDescription,
-    /// `None` unless it is a group of lite consumers.
-    pub(crate) lite: Option<GetLiteGroupInfoResponseBody>,
 }
 
 /// The queues of a group. `progress`: of each broker.

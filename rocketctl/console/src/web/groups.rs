@@ -9,11 +9,11 @@ use futures::future::join_all;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
+use super::check_name;
 use super::locale::DisplayLocale;
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{encoded, route};
-use super::{check_name, lite};
 use crate::cache::{AdminResponseCacheReader, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
@@ -89,8 +89,9 @@ async fn page(
         ..GroupSnapshot::default()
     };
     for ((broker, address), (progress, members, config)) in masters.into_iter().zip(&responses) {
-        if progress.value.is_none() {
-            snapshot.missing.add(&broker, progress.refused);
+        match progress.value.as_deref() {
+            Some(progress) => snapshot.stats.push(progress.stats.clone()),
+            None => snapshot.missing.add(&broker, progress.refused),
         }
         if let Some(members) = members.value.as_deref() {
             snapshot.connections.insert(broker.clone(), members.clone());
@@ -100,7 +101,6 @@ async fn page(
         }
         snapshot.masters.insert(broker, address);
     }
-    let lite = lite::group_lag(cache, name, &snapshot).await;
     let group = snapshot
         .describe(
             |broker, client| async move {
@@ -122,7 +122,6 @@ async fn page(
         trend: cache.trend(name.to_owned(), lag.lag),
         lag,
         group,
-        lite,
     })
 }
 

@@ -1,12 +1,9 @@
-//! What the pages of a topic and of a consumer group show about lite topics.
+//! What the page of a topic shows about lite topics.
 
-use admin::{GroupSnapshot, merge_lite_lag};
 use futures::future::join_all;
-use protocol::body::GetLiteGroupInfoResponseBody;
-use protocol::lite::{LiteGroupAttributes, is_parent};
+use protocol::lite::is_parent;
 
 use crate::cache::AdminResponseCacheReader;
-use crate::pages::PAGE_SIZE;
 use crate::pages::lite::{self, LiteTopicRow, ParentTopicSummary};
 use crate::pages::topics::TopicBrokerRow;
 
@@ -39,21 +36,4 @@ pub(super) async fn parent(
     let (parents, found) = futures::join!(join_all(parents), join_all(found));
     let parents: Vec<_> = parents.iter().map(Option::as_deref).collect();
     Some(lite::summary(&parents, found))
-}
-
-/// The lite topics in which a group has the most lag; `None` unless it is bound to a parent.
-pub(super) async fn group_lag(
-    cache: &AdminResponseCacheReader,
-    group: &str,
-    snapshot: &GroupSnapshot,
-) -> Option<GetLiteGroupInfoResponseBody> {
-    let mut configs = snapshot.configs.values();
-    let bound = configs.find_map(|config| LiteGroupAttributes::of(&config.attributes))?;
-    let asked = (snapshot.masters.values()).map(|address| cache.lite_lag(address, group));
-    let known = join_all(asked).await;
-    let mut all = merge_lite_lag(known.iter().filter_map(|known| known.value.as_deref()));
-    all.parent_topic = bound.parent.to_owned();
-    all.lag_count_top_k.truncate(PAGE_SIZE);
-    all.lag_timestamp_top_k.truncate(PAGE_SIZE);
-    Some(all)
 }
