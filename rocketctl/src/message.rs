@@ -152,6 +152,35 @@ pub(crate) async fn writable_queues(
     Ok(queues)
 }
 
+/// The queue that brokers choose for gRPC clients, if the topic places its message groups. Otherwise
+/// that of upstream's `SelectMessageQueueByHash`. `queues` is not empty.
+async fn message_group_queue(
+    admin: &AdminClient,
+    queues: &[(MessageQueue, String)],
+    key: &str,
+) -> Result<MessageQueue> {
+    match admin.order_queues(queues).await {
+        Ok(Some(all)) => {
+            let (broker, id) = all.owner(key).context("no queue can be written")?;
+            return Ok(MessageQueue::new(&queues[0].0.topic, broker, id));
+        }
+        Ok(None) => {}
+        Err(error) => match error.code() {
+            // RocketMQ 4.
+            Some(response_code::REQUEST_CODE_NOT_SUPPORTED) => {}
+            // The user may send to the topic, but not read its settings.
+            Some(response_code::NO_PERMISSION) => {
+                eprintln!(
+                    "warning: gRPC clients may use another queue for this message group: {error}"
+                );
+            }
+            _ => return Err(error.into()),
+        },
+    }
+    let index = java_string_hash(key).unsigned_abs() as usize % queues.len();
+    Ok(queues[index].0.clone())
+}
+
 pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     let admin = admin(name_servers);
     let queues = writable_queues(&admin, &args.topic).await?;
@@ -163,12 +192,10 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         further.insert(name.to_owned(), value.to_owned());
     }
 
-    // A message group has one queue, as with upstream's `SelectMessageQueueByHash`.
-    let mut pinned = args.message_group.as_ref().map(|key| {
-        queues[java_string_hash(key).unsigned_abs() as usize % queues.len()]
-            .0
-            .clone()
-    });
+    let mut pinned = None;
+    if let Some(key) = &args.message_group {
+        pinned = Some(message_group_queue(&admin, &queues, key).await?);
+    }
     if let Some(name) = &args.lite_topic {
         let queue = admin.lite_topic_queue(&queues, name).await?;
         let (queue, _) = queue.with_context(|| {

@@ -2,10 +2,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures::future::join_all;
 use protocol::body::{MessageQueue, PERM_INHERIT, PERM_WRITE, TopicRouteData};
 use protocol::constants::{AUTO_CREATE_TOPIC_KEY_TOPIC, MASTER_ID};
 use protocol::header::{SendMessageRequestHeader, SendMessageResponseHeader};
 use protocol::message::java_string_hash;
+use protocol::placement::{OrderQueues, is_placed};
 use protocol::{RemotingCommand, request_code, response_code};
 
 use super::{AdminClient, AdminError, Result};
@@ -119,6 +121,42 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
         }
     }
     queues
+}
+
+impl AdminClient {
+    /// The write queues of all broker groups, also of absent ones, if the topic of these
+    /// [`publish_queues`] places message groups among them. Fails only if no master tells.
+    pub async fn order_queues(
+        &self,
+        queues: &[(MessageQueue, String)],
+    ) -> Result<Option<OrderQueues>> {
+        let masters = queues.chunk_by(|a, b| a.1 == b.1).map(async |of_master| {
+            let (queue, address) = &of_master[0];
+            let config = self.topic_config(address, &queue.topic).await?;
+            Ok((queue.broker_name.as_str(), config))
+        });
+        let (mut lists, mut has_response, mut failure) = (Vec::new(), false, None::<AdminError>);
+        for response in join_all(masters).await {
+            has_response |= response.is_ok();
+            match response {
+                Ok((group, Some(config))) if is_placed(&config) => {
+                    // The list follows a change of the topic only after a moment.
+                    let mut list = OrderQueues::of(&config).unwrap_or_default();
+                    list.set(group, config.writable_queues());
+                    lists.push((group, Some(list)));
+                }
+                Ok(_) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        if let Some(error) = failure.filter(|_| !has_response) {
+            return Err(error);
+        }
+        // The masters arrive at the same list with their next round.
+        let mut all = OrderQueues::default();
+        all.merge(&lists, &[]);
+        Ok((!lists.is_empty()).then_some(all))
+    }
 }
 
 /// Whether this is the route of an existing topic. Only the template topic has the inherit bit in

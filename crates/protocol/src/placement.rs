@@ -50,6 +50,11 @@ struct OrderQueuesEntry {
 pub struct OrderQueues(BTreeMap<String, OrderQueuesEntry>);
 
 impl OrderQueues {
+    /// The list in the attributes of a topic.
+    pub fn of(config: &TopicConfig) -> Option<Self> {
+        config.attributes.get(ORDER_QUEUES)?.parse().ok()
+    }
+
     /// The broker group and the queue id of a key; `None` if there is no queue. Queues are ordered
     /// by broker name and id (upstream `SendMessageQueueSelector`, `MessageQueueSelector`).
     pub fn owner(&self, key: &str) -> Option<(&str, i32)> {

@@ -35,6 +35,10 @@ impl TwoMasters {
 
     fn create_topic(&self, topic: &str) {
         self.ok(&format!("topic create {topic} -q 2"));
+        self.wait_for_route(topic);
+    }
+
+    fn wait_for_route(&self, topic: &str) {
         eventually_blocking("the route of both brokers", || {
             let route = text(&self.0.run(&["topic", "route", topic]).stdout);
             route.lines().count() == 3
@@ -100,6 +104,17 @@ fn messages_are_delayed_or_kept_in_one_queue() {
     assert_eq!(queues.len(), 1, "{queues:?}");
     let stored = c.ok("consume -t orders --from-first -o json");
     assert_eq!(stored.matches(r#""__SHARDINGKEY":"order-17""#).count(), 8);
+
+    // Where gRPC clients have these groups. The hash of remoting clients gives other queues.
+    c.ok("mqadmin updateTopic -c demo -t placed -r 4 -w 4 -a +order.placement=cluster");
+    c.wait_for_route("placed");
+    for (key, broker, queue) in [("group-1", "broker-1", 3), ("order-1", "broker-0", 3)] {
+        let sent = c.json(&format!("send -t placed -m x --message-group {key}"));
+        assert_eq!(
+            (&sent["brokerName"], &sent["queueId"]),
+            (&json!(broker), &json!(queue))
+        );
+    }
 
     for body in ["a", "b", "c"] {
         c.ok(&format!(

@@ -64,9 +64,8 @@ impl TopicPlacement {
             Some(same?.placement.as_ref()?.first_round.clone())
         };
         is_placed(config).then(|| {
-            let queues = config.attributes.get(ORDER_QUEUES);
             Box::new(Self {
-                queues: queues.and_then(|text| text.parse().ok()),
+                queues: OrderQueues::of(config),
                 first_round: first_round().unwrap_or_default(),
             })
         })
