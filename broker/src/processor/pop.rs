@@ -292,10 +292,11 @@ fn pop_response(
 }
 
 /// How many times each message was handed out before. The consumer looks for an entry of the
-/// message, and then for one of the queue.
+/// message, and then for one of the queue. Early 5.0 clients apply the second to all messages, so
+/// it is the smallest count (upstream `ConsumerOrderInfoManager.update`).
 fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
-    let most = part.repeats.iter().max().copied().unwrap_or(0);
-    push(counts, part.queue, format_args!("{most}"));
+    let fewest = part.repeats.iter().min().copied().unwrap_or(0);
+    push(counts, part.queue, format_args!("{fewest}"));
     let source = part.queue.source as u8;
     for (offset, repeats) in part.offsets.iter().zip(&part.repeats) {
         let _ = write!(counts, ";{source} qo{}%{offset} {repeats}", part.queue.id);

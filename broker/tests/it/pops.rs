@@ -469,12 +469,13 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
     for n in 0..4 {
         rig.admin.produce("T", 0, &n.to_string(), "").await;
     }
-    let pop = async |attempt: &str, poll: &str| {
+    let response = async |attempt: &str, poll: &str| {
         let request = pop_request("G", "T", "2", poll)
             .with_ext("order", "true")
             .with_ext("attemptId", attempt);
-        messages("G", &rig.admin.send(request).await)
+        rig.admin.send(request).await
     };
+    let pop = async |attempt: &str, poll: &str| messages("G", &response(attempt, poll).await);
     let first = pop("a", LONG).await;
     assert_eq!(bodies(&first), ["0", "1"]);
     assert!(first[0].handle.contains(" 999 "), "{}", first[0].handle);
@@ -486,7 +487,10 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
     acknowledge(&rig.admin, "G", &again[1]).await;
     assert!(pop("b", "0").await.is_empty(), "the first is not done");
     clock.set_forward(MINUTE);
-    let late = pop("c", LONG).await;
+    let late = response("c", LONG).await;
+    let counts = lists(late.ext("orderCountInfo").unwrap());
+    assert_eq!(counts[&("0".into(), "0".into())], "0", "that of the queue");
+    let late = messages("G", &late);
     // The batch is filled with a message that was never handed out.
     let seen: Vec<_> = late.iter().map(|m| (&*m.body, m.times)).collect();
     assert_eq!(seen, [("0", 1), ("2", 0)]);

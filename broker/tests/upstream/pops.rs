@@ -133,9 +133,36 @@ fn pop_request(group: &str, topic: &str, invisible_ms: &str) -> RemotingCommand 
 struct PopBehaviour {
     /// Whether it accepts the mode POP for a group that does not exist, and then has the group.
     creates_group: bool,
-    /// The offsets of two ordered pops. Between them, two more messages arrive and the first lease
-    /// ends.
-    batches: Vec<Vec<i64>>,
+    /// Two ordered pops. Between them, two more messages arrive and the first lease ends.
+    batches: Vec<OrderedBatch>,
+}
+
+/// The response to an ordered pop from queue 0, as Java's consumer reads it.
+#[derive(Debug, PartialEq)]
+struct OrderedBatch {
+    /// Offsets, and how many times each was delivered before.
+    messages: Vec<(i64, u32)>,
+    /// The count for messages without one of their own.
+    queue_count: u32,
+}
+
+impl OrderedBatch {
+    fn of(response: &RemotingCommand) -> Self {
+        let counts: BTreeMap<&str, u32> = (response.ext("orderCountInfo").unwrap().split(';'))
+            .map(|entry| entry.rsplit_once(' ').unwrap())
+            .map(|(key, count)| (key, count.parse().unwrap()))
+            .collect();
+        let queue_count = counts["0 0"];
+        let messages = records(&response.body).map(|record| {
+            let offset = record.unwrap().queue_offset;
+            let count = counts.get(&*format!("0 qo0%{offset}"));
+            (offset, count.copied().unwrap_or(queue_count))
+        });
+        Self {
+            messages: messages.collect(),
+            queue_count,
+        }
+    }
 }
 
 async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehaviour {
@@ -164,8 +191,7 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
             let Ok(response) = admin.call(address, request).await else {
                 return false;
             };
-            let offsets = records(&response.body).map(|record| record.unwrap().queue_offset);
-            batches.push(offsets.collect());
+            batches.push(OrderedBatch::of(&response));
             true
         })
         .await;
@@ -213,7 +239,10 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
         made.unwrap();
     }
     let expected = behaviour(&scene, &theirs, "Theirs").await;
-    assert_eq!(expected.batches[1], [0, 1, 2, 3]);
+    assert_eq!(
+        expected.batches[1].messages,
+        [(0, 1), (1, 1), (2, 0), (3, 0)]
+    );
     let all: BTreeSet<String> = (0..MESSAGES).map(|n| n.to_string()).collect();
     let mut open: BTreeSet<String> = all.clone();
     for n in 0..MESSAGES {
