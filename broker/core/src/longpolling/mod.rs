@@ -119,7 +119,8 @@ pub struct SuspendedPull {
 #[derive(Default)]
 struct SuspendedPullTable {
     next_id: u64,
-    queues: HashMap<SuspendedPullQueueKey, Vec<SuspendedPull>>,
+    /// Looked up for each new message. Clients do not choose the keys, so a fast hash is safe.
+    queues: HashMap<SuspendedPullQueueKey, Vec<SuspendedPull>, foldhash::fast::RandomState>,
     deadlines: BTreeMap<(Instant, u64), SuspendedPullQueueKey>,
     connections: HashMap<u64, SmallVec<[(u64, SuspendedPullQueueKey); 4]>>,
 }

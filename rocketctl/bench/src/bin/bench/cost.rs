@@ -102,8 +102,8 @@ impl PerMessageCostMetric {
             Self::Send => instructions(CONF, warm, measured_sends),
             Self::Filter => instructions(FILTER, fill_filtered, measured_filter),
             Self::Waiting => {
-                let with = instructions(NO_RETENTION, warm_with_pulls, measured_sends)?;
-                let without = instructions(NO_RETENTION, warm_with_queues, measured_sends)?;
+                let with = instructions(NO_RETENTION, warm_with_pulls, measured_single_sends)?;
+                let without = instructions(NO_RETENTION, warm_with_queues, measured_single_sends)?;
                 Ok(100.0 * (with / without - 1.0))
             }
             Self::Pull => instructions(CONF, fill, measured_pulls),
@@ -219,6 +219,12 @@ fn warm_with_queues(servers: &BenchCluster) -> Result<Option<TcpStream>> {
 
 fn measured_sends(servers: &BenchCluster) -> Result<u64> {
     at_least(MEASURED, || sends(servers, 64, 3.0))
+}
+
+/// One send at a time. With many connections, the number of sends that share a write depends on the
+/// scheduler, and changes the count by more than the difference that is to be measured.
+fn measured_single_sends(servers: &BenchCluster) -> Result<u64> {
+    at_least(MEASURED, || sends(servers, 1, 3.0))
 }
 
 /// Sends messages to pull, and pulls once so that everything is created.
