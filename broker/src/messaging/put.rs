@@ -417,8 +417,9 @@ impl<'a> MessageAppender<'a> {
             })?;
             let queue = lite::queue_name(topic.name(), name);
             // The store looks for it only in the first place.
-            let first = [lite::QUEUES_PROPERTY, "\u{1}", &queue, "\u{2}"].concat();
-            properties.splice(..0, first.into_bytes());
+            let others = properties.len();
+            push_property(properties, lite::QUEUES_PROPERTY, queue.as_bytes());
+            properties.rotate_left(others);
         }
         Ok(scan(properties))
     }

@@ -48,7 +48,7 @@ pub fn is_light_queue(topic: &str) -> bool {
     topic.len() > LIGHT_QUEUE_PREFIX.len()
         && topic.len() <= MAX_TOPIC
         && topic.starts_with(LIGHT_QUEUE_PREFIX)
-        && !topic.contains(['/', '\0'])
+        && memchr::memchr2(b'/', 0, topic.as_bytes()).is_none()
 }
 
 /// Parent topic and lite topic of a light queue named `%LMQ%$parent$name`. Other crates use

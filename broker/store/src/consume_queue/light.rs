@@ -33,8 +33,9 @@ use crate::light_queue_map::{LightQueueMap, split};
 
 /// Name of the index's directory.
 pub(crate) const DIRECTORY: &str = "lightqueues";
-/// Handles that are kept although nobody uses them.
-const CACHED_HANDLES: usize = 1024;
+/// Handles that are kept although nobody uses them. They are few, so that the row of a handle is
+/// still in the processor's cache when it is closed.
+const CACHED_HANDLES: usize = 64;
 /// Most units that one call reads. Each may be a read from disk.
 const MAX_UNITS_PER_READ: usize = 32;
 /// Largest gap in the offsets that is filled, so that the units before it stay readable. Such gaps

@@ -1,7 +1,6 @@
 //! Assigns a new record its offsets in light queues (upstream `LmqDispatch`).
 
 use std::collections::HashMap;
-use std::io::Write as _;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
@@ -55,13 +54,15 @@ impl LmqDispatch {
             return Ok(None);
         };
         // Offsets of an earlier place of this message are replaced.
-        let kept = properties
-            .split(|b| *b == 2)
-            .filter(|entry| !entry.is_empty() && !record::is_property(entry, OFFSETS));
         let mut own = Vec::with_capacity(properties.len() + 64);
-        for entry in kept {
-            own.extend_from_slice(entry);
-            own.push(2);
+        let mut start = 0;
+        for end in memchr::memchr_iter(2, properties).chain([properties.len()]) {
+            let entry = &properties[start..end];
+            if !entry.is_empty() && !record::is_property(entry, OFFSETS) {
+                own.extend_from_slice(entry);
+                own.push(2);
+            }
+            start = end + 1;
         }
         let (mut found, mut new) = (SmallVec::new(), 0);
         for (at, name) in light_queues(&names).filter(|(_, name)| queues.light.owns(name)) {
@@ -84,7 +85,7 @@ impl LmqDispatch {
         Ok(Some(Box::new(Self {
             base: own.len(),
             properties: own,
-            names: names.split(SEPARATOR).count(),
+            names: 1 + memchr::memchr_iter(SEPARATOR as u8, names.as_bytes()).count(),
             queues: found,
             is_removal: false,
         })))
@@ -138,8 +139,7 @@ impl LmqDispatch {
             // Upstream needs a number for each name.
             let offset = queues.next_if(|queue| queue.at == at);
             let offset = offset.map_or(0, |light| light.queue.end_offset() + light.before);
-            // Writing to a vector cannot fail.
-            let _ = write!(out, "{offset}");
+            out.extend_from_slice(itoa::Buffer::new().format(offset).as_bytes());
         }
         out.push(2);
         if out.len() <= MAX_PROPERTIES {
