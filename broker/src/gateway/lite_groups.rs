@@ -55,7 +55,8 @@ impl GrpcGateway {
     }
 
     /// Carries out an authorized change in all groups, because a lite topic can have unread
-    /// messages at a former owner. A new subscription fails unless its owner has it.
+    /// messages at a former owner. A new subscription fails unless its owner has it. The owner
+    /// comes first, so that a subscription that fails evicts nobody in the other groups.
     pub(super) async fn change_lite_subscriptions_everywhere(
         &self,
         caller: &GrpcCaller,
@@ -63,17 +64,15 @@ impl GrpcGateway {
         change: LiteSubscriptionChange,
     ) -> Result<(), Status> {
         let parent = self.broker.metadata.topics.get(&change.topic);
-        if parent.is_some() {
-            (self.change_lite_subscriptions(caller, session, change.clone())).await?;
-            if subscribes_everywhere(&caller.call) {
-                return Ok(());
-            }
+        let has_parent = parent.is_some();
+        if has_parent && subscribes_everywhere(&caller.call) {
+            return self
+                .change_lite_subscriptions(caller, session, change)
+                .await;
         }
-        let mut groups = self.other_groups(&change.topic).await;
         let required: BTreeSet<String> = match parent {
             // The client's endpoint can lead to any broker.
-            None if groups.is_empty() => return Err(topic_not_found(&change.topic)),
-            None => groups.clone(),
+            None => self.other_groups(&change.topic).await,
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
                 let parent = self.after_first_round(parent).await?;
                 let names = change.lite_topic_set.iter();
@@ -84,33 +83,36 @@ impl GrpcGateway {
             }
             Some(_) => BTreeSet::new(),
         };
-        groups.extend(required.iter().cloned());
+        if !has_parent && required.is_empty() {
+            return Err(topic_not_found(&change.topic));
+        }
         let (topic, principal) = (change.topic.clone(), self.signer(caller));
         let body = LiteSubscriptionCtlRequestBody {
-            subscription_set: vec![change],
+            subscription_set: vec![change.clone()],
         };
         let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
         let request = forwarded_request(&request.json_body(&body));
-        let mut calls = Vec::new();
-        for group in &groups {
-            let (topic, principal, request) = (&topic, &principal, request.clone());
-            let call = async move {
-                let link = self.links.get(&self.broker, topic, group).await?;
-                self.ask_master(&link, principal, request).await.map(drop)
-            };
-            let is_required = required.contains(group);
-            calls.push(async move {
-                if is_required {
-                    return call.await;
-                }
-                if let Ok(Err(RequestError { remark, .. })) = timeout(OPTIONAL_WAIT, call).await {
-                    tracing::debug!(group, remark, "a group has not changed subscriptions");
-                }
-                Ok(())
-            });
+        let (topic, principal, request) = (&topic, &principal, &request);
+        let ask = |group: String| async move {
+            let link = self.links.get(&self.broker, topic, &group).await?;
+            let asking = self.ask_master(&link, principal, request.clone());
+            asking.await.map(drop)
+        };
+        for outcome in join_all(required.iter().cloned().map(ask)).await {
+            outcome?;
         }
-        let outcomes = join_all(calls).await.into_iter();
-        Ok(outcomes.collect::<Result<(), RequestError>>()?)
+        if has_parent {
+            (self.change_lite_subscriptions(caller, session, change)).await?;
+        }
+        let tell = |group: String| async move {
+            let outcome = timeout(OPTIONAL_WAIT, ask(group.clone())).await;
+            if let Ok(Err(RequestError { remark, .. })) = outcome {
+                tracing::debug!(group, remark, "a group has not changed subscriptions");
+            }
+        };
+        let optional = &self.other_groups(topic).await - &required;
+        join_all(optional.into_iter().map(tell)).await;
+        Ok(())
     }
 
     /// Receives for any consumer. A simple one of lite topics asks all groups in turn.

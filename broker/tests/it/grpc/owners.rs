@@ -160,8 +160,7 @@ impl BrokerGroups {
         let topics = &self.brokers[name].0.state.metadata.topics;
         eventually("the number of queues", async || {
             let topic = topics.get(TOPIC).unwrap();
-            let queues = &topic.placement.as_ref().unwrap().queues;
-            queues.as_ref().map(|q| q.queues_of(other)) == Some(count)
+            topic.order_queues().map(|q| q.queues_of(other)) == Some(count)
         })
         .await;
     }
@@ -418,6 +417,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     groups.stop_broker("b").await;
     let a = &groups.brokers["a"].1;
     assert_eq!(subscribe(a, "order-7").await, code::HA_NOT_AVAILABLE);
+    let subscriptions = &groups.brokers["a"].0.state.lite;
+    assert_eq!(subscriptions.subscribers(TOPIC, "order-7"), []);
     assert_eq!(subscribe(a, "order-1").await, code::OK);
     groups.stop().await;
 }
