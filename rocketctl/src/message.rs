@@ -152,8 +152,8 @@ pub(crate) async fn writable_queues(
     Ok(queues)
 }
 
-/// The queue that brokers choose for gRPC clients, if the topic places its message groups. Otherwise
-/// that of upstream's `SelectMessageQueueByHash`. `queues` is not empty.
+/// The queue that brokers choose for gRPC clients, if the topic places its message groups.
+/// Otherwise that of upstream's `SelectMessageQueueByHash`. `queues` is not empty.
 async fn message_group_queue(
     admin: &AdminClient,
     queues: &[(MessageQueue, String)],

@@ -349,7 +349,7 @@ async fn keys_follow_the_settings_of_the_groups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_groups() {
     let mut groups = BrokerGroups::start(&["a", "b", "c"]).await;
-    let bound = r#"{"groupName":"G","attributes":{"+lite.bind.topic":"own"}}"#;
+    let bound = r#"{"groupName":"G","attributes":{"+lite.bind.topic":"own","+lite.sub.model":"Exclusive"}}"#;
     for name in ["a", "b"] {
         groups.update_topic(name, 4, "+message.type=LITE").await;
         let create = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP);
@@ -358,9 +358,9 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     for (name, other) in [("a", "b"), ("b", "a")] {
         groups.until_listed(name, other, 4).await;
     }
-    let subscribe = async |client: &GrpcTestClient, name: &str| {
+    let sync = async |client: &GrpcTestClient, action: i32, name: &str| {
         let request = SyncLiteSubscriptionRequest {
-            action: lite_action::PARTIAL_ADD,
+            action,
             topic: Some(Resource::named(TOPIC)),
             group: Some(Resource::named("G")),
             lite_topic_set: vec![name.to_owned()],
@@ -369,6 +369,9 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
         let response: SyncLiteSubscriptionResponse =
             client.call("SyncLiteSubscription", request).await;
         response.status.unwrap().code
+    };
+    let subscribe = async |client: &GrpcTestClient, name: &str| {
+        sync(client, lite_action::PARTIAL_ADD, name).await
     };
     // Upstream puts order-0 into queue 0 of a, and order-3, order-4 and order-7 on b.
     let [a, b, c] = ["a", "b", "c"].map(|name| &groups.brokers[name].1);
@@ -413,6 +416,18 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     })
     .await;
     assert_eq!(Vec::from_iter(got.into_values()), [b"12"; 3]);
+
+    // A group that is not the owner may have missed a subscription, so it believes a complete set.
+    let state = &groups.brokers["a"].0.state;
+    let other = GrpcTestClient::connect(state.node.config().grpc_server_port, "other").await;
+    let other = other.signed_as("somebody");
+    for (name, subscribers) in [("order-0", 1), ("order-3", 2)] {
+        eventually(name, async || subscribe(&other, name).await == code::OK).await;
+        assert_eq!(state.lite.subscribers(TOPIC, name).len(), 1);
+        assert_eq!(sync(a, lite_action::COMPLETE_ADD, name).await, code::OK);
+        assert_eq!(state.lite.subscribers(TOPIC, name).len(), subscribers);
+        eventually(name, async || subscribe(a, "order-3").await == code::OK).await;
+    }
 
     groups.stop_broker("b").await;
     let a = &groups.brokers["a"].1;
