@@ -14,6 +14,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 export ROCKETCLUSTER_CACHE=$cache
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0 # CI builds everything once, so incremental data would only fill the disk
+[ "${CI:-}" != true ] || export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-4907} # the same commit gets the same cases; other runs draw new ones
 mkdir -p "$cache"
 stages=()
 for stage in "${@:-unit}"; do

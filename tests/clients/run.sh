@@ -413,6 +413,9 @@ start_mortal() { # start_mortal NAME: starts a broker that is killed on purpose,
 master() { # master BROKER NAMESRV: prints the address of the registered master, or fails
   cluster_table "$2" | grep -oE "\"$1\":\{[^}]*\{[^}]*" | grep -oE '[{,]"?0"?:"[0-9.]+' | grep -oE '[0-9.]+$'
 }
+await_master() { # await_master BROKER NAMESRV: the same, but waits for the end of an election
+  until master "$@"; do wait_for "a master of $1" master "$@" >&2; done
+}
 # A group of upstream with a DLedger log, and our dledger group as the second cluster to which it is migrated.
 start_old_group() {
   start_namesrv $net.4 namesrv-o
@@ -462,7 +465,7 @@ half_way() { grep -q '^half$' "$work/$1.out" || ! kill -0 "$2"; } # half_way PAR
 killed() { # killed PART BROKER ADDRESS...: the addresses of all members
   local part=$1 broker=$2 first number=0 at brokers=() address client
   shift 2
-  first=$(master "$broker" $net.5:$namesrv_port) || return
+  first=$(await_master "$broker" $net.5:$namesrv_port) || return
   brokers=("$first:30911:38081")
   for address in "$@"; do
     if [ "$address" = "$first" ]; then at=$number; else brokers+=("$address:30911:38081"); fi
@@ -482,7 +485,7 @@ kill_half_way() { # kill_half_way PART CLIENT-PID NAME [again]: kills a broker a
 lite_failover() {
   local first client
   wait_for "the single master" master broker-k $net.6:$namesrv_port
-  first=$(master broker-l $net.6:$namesrv_port) || return
+  first=$(await_master broker-l $net.6:$namesrv_port) || return
   python3 grpc-order/main.py "$out" lite $net.44:30911:38081 "$first:30911:38081" "$work/grpc-lite.killed" & client=$!
   kill_half_way grpc-lite $client "broker-l$((${first##*.} - 45))" again
 }

@@ -110,7 +110,8 @@ async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     group.members[new].start();
 
     eventually("the status names the remedy", async || {
-        let problem = group.status(new).await.problem.unwrap();
+        // It has none before the controller's first response.
+        let problem = group.status(new).await.problem.unwrap_or_default();
         problem
             .contains("--accept-loss")
             .then_some(())

@@ -180,7 +180,11 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
     let mut batches = Vec::new();
     for end in [2, 4] {
         for _ in 0..2 {
-            admin.call(address, send(name, 0, "m", "")).await.unwrap();
+            // Apache's broker refuses a send that has waited 200 ms for a thread.
+            until("a send", async || {
+                admin.call(address, send(name, 0, "m", "")).await.is_ok()
+            })
+            .await;
         }
         until("the messages in their queue", async || {
             admin.max_offset(address, name, 0).await.ok() == Some(end)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"reflect"
+	"runtime/debug"
 	"sort"
 	"strings"
 	"sync"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/apache/rocketmq-client-go/v2"
 	"github.com/apache/rocketmq-client-go/v2/consumer"
+	"github.com/apache/rocketmq-client-go/v2/errors"
 	"github.com/apache/rocketmq-client-go/v2/primitive"
 	"github.com/apache/rocketmq-client-go/v2/producer"
 	"github.com/apache/rocketmq-client-go/v2/rlog"
@@ -216,15 +218,20 @@ func wasRepeated(topic, body string) bool {
 	return found
 }
 
-func send(p rocketmq.Producer, messages ...*primitive.Message) *primitive.SendResult {
-	began := time.Now()
-	result, err := p.SendSync(context.Background(), messages...)
-	must(err)
+// noteRepeats follows a send that began at this time.
+func noteRepeats(began time.Time, messages ...*primitive.Message) {
 	if time.Since(began) >= attempt {
 		for _, message := range messages {
 			repeated.Store([2]string{message.Topic, string(message.Body)}, true)
 		}
 	}
+}
+
+func send(p rocketmq.Producer, messages ...*primitive.Message) *primitive.SendResult {
+	began := time.Now()
+	result, err := p.SendSync(context.Background(), messages...)
+	must(err)
+	noteRepeats(began, messages...)
 	if result.Status != primitive.SendOK {
 		fail("send status %v", result.Status)
 	}
@@ -261,25 +268,34 @@ func sync_(r *rig) {
 	in.exactly(bodies)
 }
 
+// sendAsync returns where the outcome arrives. The client may report a timeout and then a response.
+func sendAsync(p rocketmq.Producer, message *primitive.Message) <-chan error {
+	outcome := make(chan error, 2)
+	must(p.SendAsync(context.Background(), func(_ context.Context, result *primitive.SendResult, err error) {
+		if err == nil && result.Status != primitive.SendOK {
+			err = fmt.Errorf("send status %v", result.Status)
+		}
+		outcome <- err
+	}, message))
+	return outcome
+}
+
 func async(r *rig) {
-	p := r.producer()
+	p, began := r.producer(), time.Now()
 	bodies := numbered("async", 100)
-	var answered sync.WaitGroup
-	var failed atomic.Value
+	var outcomes []<-chan error
 	for _, body := range bodies {
-		answered.Add(1)
-		must(p.SendAsync(context.Background(), func(_ context.Context, result *primitive.SendResult, err error) {
-			if err != nil {
-				failed.Store(err.Error())
-			} else if result.Status != primitive.SendOK {
-				failed.Store(fmt.Sprint(result.Status))
-			}
-			answered.Done()
-		}, r.message(body)))
+		outcomes = append(outcomes, sendAsync(p, r.message(body)))
 	}
-	answered.Wait()
-	if why := failed.Load(); why != nil {
-		fail("%v", why)
+	for i, body := range bodies {
+		// The client gives up after one attempt, whatever timeout it was given.
+		err := <-outcomes[i]
+		for err == errors.ErrRequestTimeout && !stuck(began) {
+			repeated.Store([2]string{r.topic, body}, true)
+			err = <-sendAsync(p, r.message(body))
+		}
+		must(err)
+		moved()
 	}
 	var in inbox
 	r.push("*", in.handler())
@@ -364,6 +380,10 @@ func request_(r *rig) {
 			if err == nil {
 				reply.Body = []byte("re: " + string(message.Body)) // the client leaves it empty, whatever it is given
 				_, err = replier.SendSync(context.Background(), reply)
+				// Brokers know the asker from its heartbeats. If the first one came before its first route, the next follows after 30 s.
+				for began := time.Now(); err != nil && time.Since(began) < request; time.Sleep(100 * time.Millisecond) {
+					_, err = replier.SendSync(context.Background(), reply)
+				}
 			}
 			if err != nil {
 				fmt.Fprintf(os.Stderr, "the reply to %s: %v\n", message.Body, err)
@@ -373,7 +393,7 @@ func request_(r *rig) {
 	})
 	for i := 0; i < 8; i++ {
 		question := fmt.Sprintf("question %d", i)
-		reply, err := asker.Request(context.Background(), request, r.message(question))
+		reply, err := asker.Request(context.Background(), patience, r.message(question))
 		must(err)
 		if string(reply.Body) != "re: "+question {
 			fail("the reply to %s is %s", question, reply.Body)
@@ -532,8 +552,10 @@ func transactions(r *rig) {
 	for i := 0; i < 10; i++ {
 		for _, decision := range []string{"commit", "rollback", "later"} {
 			body := fmt.Sprintf("%s %d", decision, i)
+			began := time.Now()
 			_, err := p.SendMessageInTransaction(context.Background(), r.message(body))
 			must(err)
+			noteRepeats(began, r.message(body))
 			moved()
 			if decision != "rollback" {
 				expected = append(expected, body)
@@ -621,6 +643,16 @@ func run(name string, scenario func(*rig), r *rig) (verdict string) {
 	return fmt.Sprintf("PASS %s %d", name, time.Since(began).Milliseconds())
 }
 
+// onPanic lets the process go on after the errors of the client that a busy machine causes: in the callback of an asynchronous send that
+// has timed out, and with the second copy of a reply.
+func onPanic(why any) {
+	stack := string(debug.Stack())
+	if !strings.Contains(stack, "(*remotingClient).receiveAsync") && !strings.Contains(stack, "PutResponseMessage") {
+		panic(why)
+	}
+	fmt.Fprintln(os.Stderr, "the client has panicked:", why)
+}
+
 func main() {
 	namesrv := flag.String("namesrv", "", "host:port of the name server")
 	only := flag.String("only", "", "names of scenarios, with commas")
@@ -628,6 +660,7 @@ func main() {
 	flag.StringVar(&credentials.SecretKey, "secret-key", "", "its secret")
 	flag.Parse()
 	rlog.SetLogLevel("fatal")
+	primitive.PanicHandler = onPanic
 	scenarios := map[string]func(*rig){
 		"sync": sync_, "async": async, "oneway": oneway, "batch": batch, "tags": tags, "sql92": sql92, "request-reply": request_, "ordered": ordered, "broadcasting": broadcast,
 		"clustering-shared": shared, "retry": retry, "delay": delay, "transactions": transactions, "pull": pull, "compressed-body": compressed, "offsets-over-restart": restart,

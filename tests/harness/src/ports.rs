@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Below the ports that the system gives to outgoing connections, so that a restarted broker finds
-/// its ports free.
-const PORTS: std::ops::Range<u32> = 20_000..32_000;
+/// its ports free. Above the first two blocks of `rocketctl up --single-address`, whose ports may
+/// be unused now and needed later.
+const PORTS: std::ops::Range<u32> = 22_000..32_000;
 /// A broker needs its main port, the VIP channel port two below it, and the port above it.
 const PORTS_PER_BROKER: u32 = 5;
 

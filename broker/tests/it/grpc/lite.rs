@@ -16,12 +16,22 @@ fn lite_consumer(kind: i32) -> Settings {
     }
 }
 
+/// Repeats a call while it is refused without an effect. A follower does so until it has reached
+/// its master, and until the master has written the topic's list of queues.
+async fn served(mut call: impl AsyncFnMut() -> Option<Status>) -> Status {
+    eventually("a call that is served", async || {
+        Some(call().await.unwrap()).filter(|status| status.code != code::HA_NOT_AVAILABLE)
+    })
+    .await
+}
+
 async fn send(client: &GrpcTestClient, topic: &str, name: &str, body: &str) -> i32 {
     let system = SystemProperties {
         lite_topic: Some(name.to_owned()),
         ..SystemProperties::default()
     };
-    client.send(topic, body, system).await.status.unwrap().code
+    let call = async || client.send(topic, body, system.clone()).await.status;
+    served(call).await.code
 }
 
 async fn subscribe(client: &GrpcTestClient, group: &str, name: &str) -> Status {
@@ -35,8 +45,22 @@ async fn subscribe(client: &GrpcTestClient, group: &str, name: &str) -> Status {
             ..OffsetOption::default()
         }),
     };
-    let response: SyncLiteSubscriptionResponse = client.call("SyncLiteSubscription", request).await;
-    response.status.unwrap()
+    served(async || {
+        let response: SyncLiteSubscriptionResponse =
+            client.call("SyncLiteSubscription", request.clone()).await;
+        response.status
+    })
+    .await
+}
+
+async fn acknowledge(client: &GrpcTestClient, message: &Message) -> i32 {
+    let call = async || {
+        Some(Status::new(
+            client.acknowledge("L", "chat", message).await,
+            "",
+        ))
+    };
+    served(call).await.code
 }
 
 /// Waits for messages, which stay on lease for longer than any test.
@@ -63,9 +87,13 @@ async fn put_off(client: &GrpcTestClient, group: &str, message: &Message, suspen
         suspend: Some(suspend),
         ..ChangeInvisibleDurationRequest::default()
     };
-    let response: ChangeInvisibleDurationResponse =
-        client.call("ChangeInvisibleDuration", request).await;
-    assert_eq!(response.status, Some(Status::ok()));
+    let changed = served(async || {
+        let response: ChangeInvisibleDurationResponse = client
+            .call("ChangeInvisibleDuration", request.clone())
+            .await;
+        response.status
+    });
+    assert_eq!(changed.await, Status::ok());
 }
 
 /// What holds at a master and at a member that forwards.
@@ -93,7 +121,7 @@ async fn consume_and_take_over(port: u16) {
         "{:?}",
         got[0].user_properties
     );
-    assert_eq!(client.acknowledge("L", "chat", &got[0]).await, code::OK);
+    assert_eq!(acknowledge(&client, &got[0]).await, code::OK);
     let mut last = got[1].clone();
     for (suspend, expected) in [(true, 1), (true, 1), (false, 2)] {
         put_off(&client, "L", &last, suspend).await;
@@ -102,7 +130,7 @@ async fn consume_and_take_over(port: u16) {
     }
     // The client repeats it if it got no response.
     for _ in 0..2 {
-        assert_eq!(client.acknowledge("L", "chat", &last).await, code::OK);
+        assert_eq!(acknowledge(&client, &last).await, code::OK);
     }
     assert_eq!(subscribe(&client, "L", "b").await, Status::ok());
     let other = GrpcTestClient::connect(port, "other").await;

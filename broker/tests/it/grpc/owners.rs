@@ -431,7 +431,11 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
 
     groups.stop_broker("b").await;
     let a = &groups.brokers["a"].1;
-    assert_eq!(subscribe(a, "order-7").await, code::HA_NOT_AVAILABLE);
+    // The outcome of a call is unknown if it goes out before the end of the connection is noticed.
+    let refusal = eventually("a known outcome", async || {
+        Some(subscribe(a, "order-7").await).filter(|code| *code != code::INTERNAL_SERVER_ERROR)
+    });
+    assert_eq!(refusal.await, code::HA_NOT_AVAILABLE);
     let subscriptions = &groups.brokers["a"].0.state.lite;
     assert_eq!(subscriptions.subscribers(TOPIC, "order-7"), []);
     assert_eq!(subscribe(a, "order-1").await, code::OK);
