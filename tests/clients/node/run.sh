@@ -4,10 +4,12 @@
 #   run.sh FOLDER             fetches the package into FOLDER, if it is not there
 #   run.sh FOLDER NAMESRV     and runs the scenarios
 set -euo pipefail
-version=3.12.0 folder=$1/node-clients
-[ "$(cat "$folder/version" 2>/dev/null)" = $version ] || {
-  npm install --silent --no-audit --no-fund --prefix "$folder" "ali-ons@$version"
-  echo $version > "$folder/version"
+here=$(dirname "$0") folder=$1/node-clients
+cmp -s "$here/package-lock.json" "$folder/installed-lock.json" || {
+  mkdir -p "$folder"
+  cp "$here/package.json" "$here/package-lock.json" "$folder"
+  npm ci --silent --no-audit --no-fund --prefix "$folder"
+  cp "$here/package-lock.json" "$folder/installed-lock.json"
 }
 [ $# -gt 1 ] || exit 0
-NODE_PATH=$folder/node_modules exec node "$(dirname "$0")/main.js" "$2"
+NODE_PATH=$folder/node_modules exec node "$here/main.js" "$2"
