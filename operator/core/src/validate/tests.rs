@@ -1,6 +1,10 @@
 //! The same wrong inputs are given to the rules of the API server (the definition's CEL rules,
 //! without a server) and to `validate`.
 
+use std::sync::LazyLock;
+
+use kube::CustomResourceExt as _;
+use kube::core::cel::Validator;
 use serde_json::json;
 
 use super::*;
@@ -25,18 +29,23 @@ fn problems(cluster: &RocketCluster) -> String {
         .unwrap_or_else(|invalid| invalid.to_string())
 }
 
+/// What the rules refuse. `validate_cel` would build the schema anew, which takes most of its time.
+fn cel_errors(new: &RocketCluster, old: Option<&RocketCluster>) -> String {
+    static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
+        let schema = RocketCluster::crd().spec.versions.remove(0).schema.unwrap();
+        json!(schema.open_api_v3_schema.unwrap())
+    });
+    let old = old.map(|old| json!(old));
+    let checked = Validator::new().validate(&SCHEMA, &json!(new), old.as_ref());
+    checked.map_or_else(|errors| errors.to_string(), |()| String::new())
+}
+
 fn cel(cluster: &RocketCluster) -> String {
-    cluster
-        .validate_cel()
-        .map(|()| String::new())
-        .unwrap_or_else(|errors| errors.to_string())
+    cel_errors(cluster, None)
 }
 
 fn cel_update(old: Value, new: Value) -> String {
-    cluster(new)
-        .validate_cel_update(&cluster(old))
-        .map(|()| String::new())
-        .unwrap_or_else(|errors| errors.to_string())
+    cel_errors(&cluster(new), Some(&cluster(old)))
 }
 
 #[test]
