@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use admin::AdminError;
 use broker_core::BrokerState;
-use broker_core::metadata::topic::placement::{ORDER_WRITER, TopicPlacement};
+use broker_core::metadata::topic::placement::TopicPlacement;
 use broker_core::metadata::topic::{Topic, perm};
 use futures::future::join_all;
 use protocol::placement::OrderQueues;
@@ -31,20 +31,19 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueuesTable {
     let table = broker.metadata.topics.table();
     let rows = table.iter().filter_map(|topic| {
         let mut queues = topic.placement.as_ref()?.queues.clone().unwrap_or_default();
+        if let Some(former) = topic.former_order_writer(broker.node.name()) {
+            queues.set(former, 0);
+        }
         set_own_queues(broker, topic, &mut queues);
         Some((topic.name().to_owned(), queues.to_string()))
     });
     rows.collect()
 }
 
-/// Enters this group into a list, and takes its former name out. Only settings count: a name server
-/// also shows queues as read-only while a broker is restarted.
+/// Enters this group into a list. Only settings count: a name server also shows queues as read-only
+/// while a broker is restarted.
 fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderQueues) {
     let own = broker.node.name();
-    let writer = topic.config.attributes.get(ORDER_WRITER);
-    if let Some(former) = writer.filter(|writer| writer.as_str() != own) {
-        queues.set(former, 0);
-    }
     if perm::is_writable(broker.node.config().broker_permission) {
         queues.set(own, topic.config.writable_queues());
     } else {
@@ -121,7 +120,9 @@ async fn round(broker: &BrokerState, must_announce: &mut bool) -> bool {
         let mut queues = placement.queues.clone().or_else(first)?;
         let list = |table: &OrderQueuesTable| table.get(topic.name())?.parse::<OrderQueues>().ok();
         let answers = Vec::from_iter(tables.iter().map(|(group, table)| (*group, list(table))));
-        queues.merge(&answers, &lost);
+        // A former name that answers is the group from whose backup this one was restored.
+        let gone = lost.iter().copied().chain(topic.former_order_writer(own));
+        queues.merge(&answers, &Vec::from_iter(gone));
         set_own_queues(broker, topic, &mut queues);
         Some(queues)
     };

@@ -612,9 +612,10 @@ impl BrokerState {
             self.store.record_promotion();
             self.schedule.correct_offsets();
             self.timers.correct_offset();
-            self.metadata
-                .offsets
-                .correct(|topic, queue_id| self.store.cached_end_offset(topic, queue_id));
+            self.metadata.offsets.correct(
+                |topic, queue_id| self.store.cached_end_offset(topic, queue_id),
+                |topic, highest| self.state_log.continue_lite_queue(topic, highest),
+            );
             let mut progress = self.schedule.delivery_progress();
             if self.store.max_offset(TIMER_TOPIC, 0) == 0 {
                 // Without this, the files of the timers would count until the first delivery ends.

@@ -115,7 +115,8 @@ pub(crate) fn change_subscriptions(
         notify_unsubscribe(broker, key.group, eviction);
     }
     // A client repeats a change that was not confirmed, and its complete set all the time.
-    if outcome.is_changed || action != CompleteAdd {
+    if outcome.is_changed || action != CompleteAdd || broker.state_log.has_unlogged_subscriptions()
+    {
         broker.change_state(|| Ok::<(), RequestError>(()))?;
     }
     Ok(())

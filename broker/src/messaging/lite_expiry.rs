@@ -17,6 +17,8 @@ const REMOVALS_PER_STEP: usize = 8192;
 /// The state of a master's search for expired lite topics.
 #[derive(Default)]
 pub(crate) struct LiteTopicExpiry {
+    /// Since when this master has served consumers, on the monotonic clock.
+    serves_since: Option<Duration>,
     /// When the last search began, on the monotonic clock.
     searched: Option<Duration>,
     /// The parents that this search has not finished, each with its cursor.
@@ -32,7 +34,7 @@ impl LiteTopicExpiry {
     pub(crate) fn step(&mut self, broker: &BrokerState) {
         let ack_epoch = broker.acks.epoch();
         if !broker.state_log.is_writer() || ack_epoch != self.ack_epoch {
-            // The next master corrects offsets that lie behind the end of a removed queue.
+            // Queues whose removal is not finished continue with their old offsets.
             *self = Self {
                 ack_epoch,
                 ..Self::default()
@@ -56,7 +58,18 @@ impl LiteTopicExpiry {
         let gone: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
         let set: HashSet<&str> = gone.iter().copied().collect();
         // Leases commit offsets, and a pop in between makes leases from an offset.
-        let remove_leases = || (broker.leases).remove_queues(|_, queue, _| set.contains(queue));
+        let remove_leases = || {
+            let mut ended = Vec::new();
+            broker.leases.remove_queues(|group, queue, _| {
+                let is_gone = set.contains(queue);
+                ended.extend(is_gone.then(|| (queue.to_owned(), group.to_owned())));
+                is_gone
+            });
+            // A message that has just arrived may wait for the end of such a lease.
+            for (queue, group) in ended {
+                broker.wake_consumers(&queue, &group);
+            }
+        };
         remove_leases();
         broker.state_log.forget_lite_queues(&gone)?;
         remove_leases();
@@ -74,6 +87,12 @@ impl LiteTopicExpiry {
             return Ok(());
         }
         let (config, clock) = (broker.node.config(), &broker.node.clock);
+        let since = *self.serves_since.get_or_insert_with(|| clock.monotonic());
+        let min_ttl = Duration::from_millis(config.min_lite_ttl.unsigned_abs());
+        // After an outage or a restore, all may look expired before a consumer could read them.
+        if clock.monotonic().saturating_sub(since) < min_ttl {
+            return Ok(());
+        }
         let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
         let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
         if self.parents.is_empty() && self.searched.is_none_or(is_due) {

@@ -29,7 +29,7 @@ impl History {
         for (topic, queues) in self.topics.clone() {
             let attributes = match topic {
                 COMPACTED_TOPIC => "+cleanup.policy=COMPACTION",
-                LITE_PARENT => "+message.type=LITE",
+                LITE_PARENT => "+message.type=LITE,+lite.topic.expiration=1",
                 _ => "",
             };
             let request = || {

@@ -25,6 +25,9 @@ impl History {
     pub(super) fn observe_arrivals(&mut self, begin: u64) {
         let now = self.environment.time.latest_ms();
         for queue @ (topic, queue_id) in all_queues() {
+            if self.model.state.is_expired(topic) && !self.observe_continuation(begin, topic) {
+                continue;
+            }
             let known = self.model.state.queue(queue).len() as i64;
             let end = self.store().max_offset(topic, queue_id);
             assert!(end >= known, "{queue:?} ends at {end} instead of {known}");
@@ -48,8 +51,12 @@ impl History {
         let (state, min) = (&self.model.state, store.min_phy_offset());
         for queue @ (topic, queue_id) in all_queues() {
             let entries = state.queue(queue);
-            let first = entries.partition_point(|entry| entry.record.start < min);
+            let first = entries.partition_point(|entry| entry.record.end <= min);
             let range = store.min_offset(topic, queue_id)..store.max_offset(topic, queue_id);
+            if state.is_expired(topic) {
+                assert!(range.is_empty(), "{topic} has {range:?} after its expiry");
+                continue;
+            }
             let expected = first as i64..entries.len() as i64;
             assert_eq!(range, expected, "the offsets of {queue:?}");
             let units = store.query_consume_queue(topic, queue_id, range.start, entries.len());
@@ -123,6 +130,7 @@ impl History {
         self.step_master(BackgroundStep::Store(StoreStep::Clean));
         self.topics.extend(TOPICS.map(|topic| (topic, MAX_QUEUES)));
         self.create_missing();
+        self.finish_expiry();
         // Half of the histories meet retention with open transactions and leases.
         if self.rng.bool() {
             self.drain(self.now_ms());

@@ -70,6 +70,11 @@ impl SimulatedConnection {
         })
     }
 
+    /// The client has gone, but the dispatcher has not been told yet.
+    pub(super) fn close(&self) {
+        self.0.lock().connection.close();
+    }
+
     /// Takes the requests that the broker has sent.
     pub(super) fn take_requests(&self) -> Vec<RemotingCommand> {
         let mut ends = self.0.lock();

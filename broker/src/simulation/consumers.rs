@@ -315,3 +315,43 @@ impl History {
         panic!("only these queues are served: {served:?}");
     }
 }
+
+#[test]
+fn a_pop_whose_consumer_has_gone_passes_its_wake_up_on() {
+    use broker_core::filter::SubscriptionFilter;
+    use broker_core::longpolling::SuspendedPopCriteria;
+    use futures::FutureExt as _;
+
+    let mut history = History::new(0);
+    history.install();
+    // After this one, a pop has nothing to do on other threads.
+    assert!(history.pop_from(POP_GROUP, TOPICS[0], 1).is_empty());
+    let header = PopMessageRequestHeader {
+        consumer_group: POP_GROUP.to_owned(),
+        topic: TOPICS[0].to_owned(),
+        queue_id: -1,
+        max_msg_nums: 1,
+        invisible_time: 1_000,
+        poll_time: 600_000,
+        ..PopMessageRequestHeader::default()
+    };
+    let request = RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header);
+    let (environment, master) = (&history.environment, history.master());
+    let mut response = master.connection.request(request);
+    assert!(environment.poll(&mut response).is_none());
+    let held = &master.state.held;
+    while held.waiting_pops(POP_GROUP, TOPICS[0], -1) == 0 {
+        environment.runtime.block_on(tokio::task::yield_now());
+    }
+    let next = held.register_pop(SuspendedPopCriteria {
+        group: POP_GROUP.into(),
+        topic: TOPICS[0].into(),
+        queue_id: None,
+        filter: SubscriptionFilter::All,
+        connection: 0,
+    });
+    master.connection.close();
+    held.wake_pop(TOPICS[0], POP_GROUP);
+    environment.finish_tasks();
+    assert_eq!(next.unwrap().woken().now_or_never(), Some(()));
+}

@@ -80,6 +80,9 @@ const LITE_OPERATIONS: &[Operation] = &[
         History::recreate_lite_group,
     ),
     ("delete their parent", 1, History::recreate_lite_parent),
+    ("let lite topics age", 5, History::let_lite_topics_age),
+    ("expire lite topics", 10, History::expire_lite_topics),
+    ("interrupt an expiry", 2, History::interrupt_expiry),
 ];
 
 /// Every history has these.

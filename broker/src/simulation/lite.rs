@@ -104,7 +104,7 @@ impl History {
         let (subscriber, queue) = (self.choose_subscriber(), self.choose(&LITE_QUEUES));
         let (min, max) = (
             self.store().min_offset(queue, 0),
-            self.model.state.queue((queue, 0)).len() as i64,
+            self.store().max_offset(queue, 0),
         );
         let value = self.rng.i64(0..4);
         let start = self.one_in(3).then(|| {

@@ -9,7 +9,8 @@
 //! * [`process`]: a running broker. [`link`]: replication between two of them.
 //! * [`model`]: what the group must contain, for each prefix of its log.
 //! * [`history`]: the table of operations, and the loop that draws from it.
-//! * [`producers`], [`consumers`], [`lite`], [`admin`], [`faults`]: the operations.
+//! * [`producers`], [`consumers`], [`lite`], [`lite_expiry`], [`admin`], [`faults`]: the
+//!   operations.
 //! * [`checks`]: comparisons of a broker with the model, and the end of a history.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
@@ -22,6 +23,7 @@ mod faults;
 mod history;
 mod link;
 mod lite;
+mod lite_expiry;
 mod machine;
 mod model;
 mod process;

@@ -4,7 +4,7 @@
 //! of the log, the model is computed again from the events of the remaining part. A step that is
 //! cut in the middle is *torn*, and only there may its effects be missing or repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 pub(super) type Name = &'static str;
@@ -87,7 +87,7 @@ pub(super) fn key_of(number: MessageNumber) -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct QueueEntry {
     pub(super) number: MessageNumber,
-    /// Its place in the log.
+    /// Its place in the log; empty for an offset that a lite topic has left out after its expiry.
     pub(super) record: Range<u64>,
 }
 
@@ -120,6 +120,10 @@ pub(super) enum Event {
     Configured(Setting, Option<String>),
     TopicDeleted(Name),
     GroupDeleted(Name),
+    /// The queue of a lite topic has lost its messages.
+    Expired(Name),
+    /// The first message since then has this offset.
+    Continued(Name, i64),
 }
 
 /// Something that an administrator decides.
@@ -177,6 +181,8 @@ pub(super) struct ReferenceState {
     /// Without the messages of deleted topics.
     pub(super) deliveries: BTreeMap<(Name, MessageNumber), Delivery>,
     queues: BTreeMap<QueueKey, Vec<QueueEntry>>,
+    /// Queues that have got no message since they expired. Copies may differ in where they end.
+    expired: BTreeSet<Name>,
     /// The offsets of [`PULL_GROUP`]: the last one that is in the log, and all later ones.
     offsets: BTreeMap<QueueKey, Vec<Option<i64>>>,
     /// Resets of groups that pop, with whether a pop has ended them. Until that is in the log, a
@@ -192,6 +198,10 @@ impl ReferenceState {
     /// The messages of a queue, from offset 0 on.
     pub(super) fn queue(&self, queue: QueueKey) -> &[QueueEntry] {
         self.queues.get(&queue).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn is_expired(&self, topic: Name) -> bool {
+        self.expired.contains(topic)
     }
 
     /// The offsets that a copy of the log may have. The master has the last one.
@@ -214,7 +224,8 @@ impl ReferenceState {
         let status = self.pops.get(&(group, entry.number));
         let status = status.cloned().unwrap_or_default();
         let position = status.retry_position.max(entry.record.start);
-        !status.is_done && !status.is_skipped && position >= expired_below
+        let is_stored = !entry.record.is_empty() && position >= expired_below;
+        is_stored && !status.is_done && !status.is_skipped
     }
 
     /// Whether a lease of this message may be gone before its time.
@@ -302,8 +313,7 @@ impl ReferenceState {
             Event::Restarted => {
                 for ((group, queue), (offset, _)) in self.resets.clone() {
                     self.resets.insert((group, queue), (offset, false));
-                    let entries = self.queue(queue)[offset as usize..].to_vec();
-                    for entry in entries {
+                    for entry in self.queue(queue).to_vec().iter().skip(offset as usize) {
                         self.status(group, entry.number).may_repeat = true;
                     }
                 }
@@ -320,6 +330,13 @@ impl ReferenceState {
             Event::Recalled(topic, number) => self.update(topic, number, |delivery| {
                 (delivery.least, delivery.most) = (delivery.arrived, delivery.arrived);
             }),
+            Event::Expired(topic) => self.expire(topic),
+            Event::Continued(topic, offset) => {
+                let (number, record) = (0, 0..0);
+                let left_out = vec![QueueEntry { number, record }; offset as usize];
+                self.queues.insert((topic, 0), left_out);
+                self.expired.remove(topic);
+            }
             Event::OffsetsLogged => {
                 for offsets in self.offsets.values_mut() {
                     offsets.drain(..offsets.len() - 1);
@@ -388,6 +405,19 @@ impl ReferenceState {
         }
     }
 
+    fn expire(&mut self, topic: Name) {
+        self.expired.insert(topic);
+        let entries = self.queues.remove(&(topic, 0)).unwrap_or_default();
+        for group in LITE_GROUPS {
+            for entry in &entries {
+                self.status(group, entry.number).may_repeat = true;
+            }
+            // A reset that waits may outlast an unfinished removal.
+            let reset = self.resets.entry((group, (topic, 0)));
+            reset.and_modify(|(offset, _)| *offset = 0);
+        }
+    }
+
     fn delete_topic(&mut self, topic: Name) {
         let is_kept = |of: Name| match topic {
             LITE_PARENT => of != topic && !LITE_QUEUES.contains(&of),
@@ -395,6 +425,7 @@ impl ReferenceState {
         };
         self.deliveries.retain(|(of, _), _| is_kept(of));
         self.queues.retain(|(of, _), _| is_kept(of));
+        self.expired.retain(|of| is_kept(of));
         self.offsets.retain(|(of, _), _| is_kept(of));
         self.resets.retain(|(_, (of, _)), _| is_kept(of));
         self.settings.retain(|setting, _| {

@@ -28,6 +28,7 @@ use super::link::SharedLink;
 use super::machine::{SimulatedTime, Volume};
 use crate::context::BrokerServices;
 use crate::messaging::compaction::CompactionService;
+use crate::messaging::lite_expiry::LiteTopicExpiry;
 use crate::messaging::revive::{PopReviveService, PopReviveWorkerState};
 use crate::messaging::transaction_check::{TransactionCheckService, TransactionCheckWorkerState};
 use crate::processor::RequestDispatcher;
@@ -131,6 +132,7 @@ pub(super) enum BackgroundStep {
     DelayLevels,
     Transactions,
     Leases,
+    LiteExpiry,
 }
 
 pub(super) struct SimulatedBroker {
@@ -144,6 +146,7 @@ pub(super) struct SimulatedBroker {
     levels: ScheduleWorkerState,
     transactions: (TransactionCheckService, TransactionCheckWorkerState),
     leases: (PopReviveService, PopReviveWorkerState),
+    lite_expiry: LiteTopicExpiry,
     /// The store keeps only a weak reference.
     _ha: Arc<crate::ha::HaService>,
 }
@@ -167,6 +170,8 @@ fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
         enable_lmq: true,
         enable_multi_dispatch: true,
         lite_subscription_check_timeout_mills: i64::MAX,
+        min_lite_ttl: 0,
+        lite_ttl_check_interval: 1,
         transaction_time_out: 2_000,
         transaction_check_interval: 3_000,
         // No history has so many rounds, so the broker never gives a transaction up.
@@ -247,6 +252,7 @@ impl SimulatedBroker {
             levels: ScheduleWorkerState::default(),
             transactions: (checks, check_work),
             leases: (revival, revival_work),
+            lite_expiry: LiteTopicExpiry::default(),
             _ha: ha,
             state,
         }
@@ -277,6 +283,7 @@ impl SimulatedBroker {
         match (step, &self.destination) {
             (BackgroundStep::Store(step), _) => state.store.step(step),
             (BackgroundStep::StateLog, _) => state.state_log.tick(),
+            (BackgroundStep::LiteExpiry, _) => self.lite_expiry.step(state),
             (BackgroundStep::Export, _) => self.state_log.export(),
             (BackgroundStep::WriteConfigFiles, _) => assert!(state.metadata.saver.flush()),
             (BackgroundStep::Compaction, _) => self.compaction.step(&|| false),

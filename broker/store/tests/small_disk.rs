@@ -24,6 +24,8 @@ use store::{FlushDiskType, MessageStore, NotWritableReason, PutError, StoreConfi
 
 const DISK: u64 = 12 << 20;
 const BODY: usize = 4_000;
+/// Every message of a [`TestProducer`] is in this queue, too.
+const LITE_QUEUE: &str = "%LMQ%$t$a";
 
 struct SmallDisk(tempfile::TempDir);
 
@@ -93,6 +95,7 @@ impl TestProducer {
             let message = TestMessage {
                 body: &body,
                 key: &format!("k{n}"),
+                lite_queue: Some(LITE_QUEUE),
                 ..Default::default()
             };
             match append(store, "t", 0, &[message]) {
@@ -122,6 +125,13 @@ impl TestProducer {
     }
 }
 
+/// Checks that the lite queue has the first `count` messages of the topic, with the same offsets.
+fn check_lite_queue(store: &MessageStore, count: usize) {
+    let units = |queue| store.query_consume_queue(queue, 0, 0, count);
+    assert_eq!(store.min_offset(LITE_QUEUE, 0), 0);
+    assert!(units(LITE_QUEUE).len() == count && units(LITE_QUEUE) == units("t"));
+}
+
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_nothing() {
@@ -148,17 +158,25 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
                 seen.len() <= known + sender.waiting.len() && seen[..known] == sender.acknowledged,
                 "readers read on"
             );
-            if round == 2 {
+            check_lite_queue(&store, known);
+            if round >= 2 {
                 // Kill the store while the disk is full. Waiting messages may be lost, but only
                 // from the end. The store must open although the disk is still full, because a
                 // member of a dledger group must be able to vote.
                 crash(store);
+                if round == 3 {
+                    // The index of the light queues must be built again, and finds no room.
+                    fs::remove_dir_all(root.join("lightqueues")).unwrap();
+                    let mut rest = File::options().append(true).open(&ballast).unwrap();
+                    while rest.write_all(&[1; 4096]).is_ok() {}
+                }
                 store = open(config.clone());
                 let found = bodies(&store, "t", 0, 0);
                 let known = sender.acknowledged.len();
                 assert!(found[..known] == sender.acknowledged[..]);
                 assert!(found.len() <= known + sender.waiting.len());
                 sender.waiting.clear();
+                check_lite_queue(&store, found.len());
                 sender.acknowledged = found;
                 fs::remove_file(ballast).unwrap();
                 wait(|| store.writable().is_ok());
@@ -168,6 +186,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
                 sender.settle(&store);
             }
             assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
+            check_lite_queue(&store, sender.acknowledged.len());
             room = 1 << 20;
         }
         assert!(
@@ -180,6 +199,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
         let store = open(config);
         assert_eq!(store.stats().recovered_records, 0, "stopped in order");
         assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
+        check_lite_queue(&store, sender.acknowledged.len());
         let last = sender.acknowledged.len() - 1;
         let found = store.query("t", &format!("k{last}"), 9, 0, i64::MAX);
         assert_eq!(found.records.len(), 1);
@@ -218,8 +238,12 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
         ratio() < 0.85 && store.min_offset("t", 0) > 0 && store.earliest_store_time("t", 0) >= 0
     });
     sender.settle(&store);
-    let min = store.min_offset("t", 0);
-    assert!(bodies(&store, "t", 0, min) == sender.acknowledged[min as usize..]);
+    let mut min = 0;
+    // Another round may be deleting files.
+    wait(|| {
+        min = store.min_offset("t", 0);
+        bodies(&store, "t", 0, min) == sender.acknowledged[min as usize..]
+    });
     // From now on the store stays below the limit.
     for n in 0..2_000u32 {
         let body = n.to_be_bytes().repeat(BODY / 4);

@@ -15,7 +15,7 @@ async fn fill_a_file(rig: &TestBroker) {
     }
 }
 
-async fn until_producers_are_refused(rig: &TestBroker) {
+pub(crate) async fn until_producers_are_refused(rig: &TestBroker) {
     eventually("a full disk", async || {
         rig.broker.state.store.writable().is_err()
     })

@@ -1,5 +1,9 @@
 //! Lite topics, with the requests of upstream's proxy.
 
+mod failover;
+mod full_disk;
+mod restore;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,6 +83,23 @@ fn bodies(messages: &[LiteMessage]) -> Vec<&str> {
     messages.iter().map(|message| &*message.body).collect()
 }
 
+fn messages_of(response: &RemotingCommand) -> Vec<LiteMessage> {
+    assert_eq!(response.ext("reviveQid"), Some("999"), "{response:?}");
+    let counts: Vec<&str> = response.ext("orderCountInfo").unwrap().split(';').collect();
+    assert_eq!(records(&response.body).count(), counts.len());
+    let message = |(record, count): (Result<_, _>, &str)| {
+        let record = record.unwrap();
+        LiteMessage {
+            lite_topic: property(&record, "__LITE_TOPIC").unwrap(),
+            offset: property(&record, "INNER_MULTI_QUEUE_OFFSET").unwrap(),
+            body: String::from_utf8(record.body.to_vec()).unwrap(),
+            pop_time: response.ext("popTime").unwrap().to_owned(),
+            count: count.to_owned(),
+        }
+    };
+    records(&response.body).zip(counts).map(message).collect()
+}
+
 struct LiteClient {
     connection: RecordingClient,
     group: &'static str,
@@ -114,7 +135,7 @@ impl LiteClient {
         assert!(response.is_success(), "{response:?}");
     }
 
-    async fn attempt(&self, poll_ms: &str, attempt: &str) -> Vec<LiteMessage> {
+    async fn request_pop(&self, poll_ms: &str, attempt: &str) -> RemotingCommand {
         let fields = [
             ("clientId", self.id),
             ("consumerGroup", self.group),
@@ -125,24 +146,15 @@ impl LiteClient {
             ("bornTime", "0"),
             ("attemptId", attempt),
         ];
-        let response = self.connection.call(code::POP_LITE_MESSAGE, &fields).await;
+        self.connection.call(code::POP_LITE_MESSAGE, &fields).await
+    }
+
+    async fn attempt(&self, poll_ms: &str, attempt: &str) -> Vec<LiteMessage> {
+        let response = self.request_pop(poll_ms, attempt).await;
         if response.code == response_code::POLLING_TIMEOUT {
             return Vec::new();
         }
-        assert_eq!(response.ext("reviveQid"), Some("999"), "{response:?}");
-        let counts: Vec<&str> = response.ext("orderCountInfo").unwrap().split(';').collect();
-        assert_eq!(records(&response.body).count(), counts.len());
-        let message = |(record, count): (Result<_, _>, &str)| {
-            let record = record.unwrap();
-            LiteMessage {
-                lite_topic: property(&record, "__LITE_TOPIC").unwrap(),
-                offset: property(&record, "INNER_MULTI_QUEUE_OFFSET").unwrap(),
-                body: String::from_utf8(record.body.to_vec()).unwrap(),
-                pop_time: response.ext("popTime").unwrap().to_owned(),
-                count: count.to_owned(),
-            }
-        };
-        records(&response.body).zip(counts).map(message).collect()
+        messages_of(&response)
     }
 
     /// Waits for messages.
@@ -173,6 +185,15 @@ impl LiteClient {
     }
 
     async fn about(&self, code: i32, message: &LiteMessage, more: &[(&str, &str)]) {
+        succeed(&self.connection, self.request_about(code, message, more)).await;
+    }
+
+    fn request_about(
+        &self,
+        code: i32,
+        message: &LiteMessage,
+        more: &[(&str, &str)],
+    ) -> RemotingCommand {
         let (time, offset) = (&message.pop_time, &message.offset);
         let handle = format!("0 {time} 3600000 999 0 broker-a 0 {offset} 4711");
         let fields = [
@@ -183,7 +204,7 @@ impl LiteClient {
             ("extraInfo", &handle),
             ("liteTopic", &message.lite_topic),
         ];
-        self.connection.ok(code, &[&fields, more].concat()).await;
+        request(code, &[&fields, more].concat())
     }
 
     async fn acknowledge(&self, messages: &[LiteMessage]) {

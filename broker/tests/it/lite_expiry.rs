@@ -18,6 +18,7 @@ fn of_group(config: &mut BrokerConfig) {
     config.broker_name = "g".to_owned();
     config.mapped_file_size_commit_log = SEGMENT;
     config.lite_ttl_check_interval = 1;
+    config.min_lite_ttl = 0;
 }
 
 async fn create_parent(admin: &RecordingClient, topic: &str, minutes: i32) {
@@ -109,6 +110,24 @@ async fn master_slave_and_a_restored_log_agree_on_expiry_and_deletion() {
         assert_eq!(all(&again.broker), expected, "without {lost:?}");
         directory = again.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_an_unfinished_removal_the_next_master_continues_behind_the_consumers() {
+    let first = TestBroker::start().await;
+    create_parent(&first.admin, "p", -1).await;
+    consume(&first, "p", "a", 3).await;
+    let (log, queue) = (&first.broker.state.state_log, queue_name("p", "a"));
+    log.flush().unwrap();
+    log.remove_lite_queues(&[(queue.clone(), 3)]).unwrap();
+    let offsets = &first.broker.state.metadata.offsets;
+    offsets.commit("G", &queue_name("p", "nonsense"), 0, i64::MAX);
+    let second = TestBroker::builder().directory(first.stop().await);
+    let second = second.start().await;
+    assert_eq!(state(&second.broker, "p", "a"), (3, Some(3)));
+    assert_eq!(second.broker.state.store.min_offset(&queue, 0), 3);
+    assert_eq!(state(&second.broker, "p", "nonsense"), (0, Some(0)));
+    second.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,7 +14,7 @@ use crate::ha::support::{master, points_at, slave};
 
 /// The mapping of the topic `S` as Java writes it: of six queues, these are the physical queues 0,
 /// 1 and so on.
-fn mapping(broker: &str, epoch: i64, logical: &[i32]) -> String {
+pub(crate) fn mapping(broker: &str, epoch: i64, logical: &[i32]) -> String {
     let queue = |(physical, logical): (usize, &i32)| {
         format!(
             r#"{logical}:[{{"bname":"{broker}","endOffset":-1,"gen":0,"logicOffset":0,"queueId":{physical},"startOffset":0,"timeOfEnd":-1,"timeOfStart":-1}}]"#
@@ -43,12 +43,16 @@ fn topic_request(code: i32, queues: &str) -> RemotingCommand {
     request(code, &fields)
 }
 
-async fn create(client: &RecordingClient, queues: &str, mapping: String) -> RemotingCommand {
+pub(crate) async fn create(
+    client: &RecordingClient,
+    queues: &str,
+    mapping: String,
+) -> RemotingCommand {
     let request = topic_request(code::UPDATE_AND_CREATE_STATIC_TOPIC, queues);
     client.send(request.with_body(mapping)).await
 }
 
-fn queues_of(broker: &Broker) -> Option<Vec<(i32, i32)>> {
+pub(crate) fn queues_of(broker: &Broker) -> Option<Vec<(i32, i32)>> {
     let topic = broker.state.metadata.topics.get("S")?;
     Some(topic.config.mapping_detail.as_ref()?.queues().collect())
 }

@@ -86,6 +86,22 @@ impl StateLog {
         removal
     }
 
+    /// On a new master: lets a lite queue without messages continue at a consumer's offset.
+    ///
+    /// The former master may have removed the queue, but not yet its offsets. Setting these back
+    /// would reach the log later than the next messages, and after another crash they would skip
+    /// those. The queue expires again, and its offsets with it.
+    pub(crate) fn continue_lite_queue(&self, queue: &str, offset: i64) {
+        // A client can commit any number, but no queue has had more messages than the log bytes.
+        let is_possible = u64::try_from(offset).is_ok_and(|n| 0 < n && n <= self.store.appended());
+        if is_possible
+            && parse_queue_name(queue).is_some()
+            && let Err(error) = self.store.set_light_queue_end(queue, offset)
+        {
+            tracing::error!(queue, %error, "the index of the light queues cannot be written");
+        }
+    }
+
     /// Removes the consumer offsets of removed queues, and logs that. Only afterwards may their
     /// offsets begin at 0 again, so that no prefix of the log has a new message and an old offset.
     ///

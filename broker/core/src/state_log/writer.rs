@@ -77,6 +77,13 @@ impl StateLog {
         self.unlogged_metadata_count() > 0
     }
 
+    /// Whether the log may lack a change of the subscriptions to lite topics. It is left to the
+    /// next snapshot if the log has refused it.
+    pub fn has_unlogged_subscriptions(&self) -> bool {
+        let inner = self.inner.lock();
+        inner.needs_snapshot || self.lite.has_unlogged()
+    }
+
     fn unlogged_metadata_count(&self) -> usize {
         let metadata = self.metadata.get();
         metadata.map_or(0, |metadata| metadata.committer.unlogged_count())

@@ -84,6 +84,7 @@ pub(crate) struct TestMessage<'a> {
     pub(crate) tags: i64,
     pub(crate) key: &'a str,
     pub(crate) sys_flag: i32,
+    pub(crate) lite_queue: Option<&'a str>,
 }
 
 pub(crate) fn append(
@@ -96,11 +97,10 @@ pub(crate) fn append(
     let properties: Vec<String> = messages
         .iter()
         .map(|m| {
-            if m.key.is_empty() {
-                String::new()
-            } else {
-                format!("KEYS\u{1}{}\u{2}", m.key)
-            }
+            let queue = m.lite_queue.map(|name| ("INNER_MULTI_DISPATCH", name));
+            let key = (!m.key.is_empty()).then_some(("KEYS", m.key));
+            let property = |(name, value)| format!("{name}\u{1}{value}\u{2}");
+            queue.into_iter().chain(key).map(property).collect()
         })
         .collect();
     let puts: Vec<PutMessage<'_>> = messages

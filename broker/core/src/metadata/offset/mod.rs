@@ -417,8 +417,13 @@ impl ConsumerOffsetManager {
     /// log was removed, cut or replaced, or if the table came from another broker. Otherwise
     /// consumers would skip the next messages. Call this before a master accepts its first message.
     /// `cached_end_offset` returns `None` for a queue whose files were not read yet; then
-    /// [`Self::report_queue_end`] must be called when they are.
-    pub fn correct(&self, known_end: impl Fn(&str, i32) -> Option<i64>) {
+    /// [`Self::report_queue_end`] must be called when they are. Before a queue is checked, `extend`
+    /// gets its topic and its highest offset, and may move its end there instead.
+    pub fn correct(
+        &self,
+        known_end: impl Fn(&str, i32) -> Option<i64>,
+        extend: impl Fn(&str, i64),
+    ) {
         let _cells = self.activate(|queue, at| known_end(queue, 0).is_none_or(|end| at > end));
         let mut unchecked: HashMap<Box<str>, UncheckedConsumerOffsets> = HashMap::new();
         for (group, topics) in self.groups.read().iter() {
@@ -435,14 +440,15 @@ impl ConsumerOffsetManager {
                 of_topic.groups.push((group.clone(), Arc::clone(cell)));
             }
         }
-        let queues: Vec<(Box<str>, i32)> = unchecked
+        let queues: Vec<(Box<str>, i32, i64)> = unchecked
             .iter()
-            .flat_map(|(topic, of)| of.queues.keys().map(|queue| (topic.clone(), *queue)))
+            .flat_map(|(topic, of)| of.queues.iter().map(|(id, at)| (topic.clone(), *id, *at)))
             .collect();
         // This is stored first, because the files of a queue may be read meanwhile, which calls
         // `report_queue_end`.
         *self.unchecked.lock() = unchecked;
-        for (topic, queue_id) in queues {
+        for (topic, queue_id, highest) in queues {
+            extend(&topic, highest);
             if let Some(end) = known_end(&topic, queue_id) {
                 self.report_queue_end(&topic, queue_id, end);
             }
@@ -985,7 +991,7 @@ mod tests {
             ("T", 1) => None,
             _ => Some(0),
         };
-        manager.correct(known);
+        manager.correct(known, |_, _| {});
         assert_eq!(manager.query("G", "T", 0), Some(10));
         assert_eq!(manager.query("H", "T", 0), Some(5));
         assert_eq!(manager.query("G", "%RETRY%G", 0), Some(0));
@@ -996,16 +1002,17 @@ mod tests {
         manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(60));
         // Messages that arrived and were consumed since the end was requested.
-        manager.correct(|topic, queue| {
+        let known = |topic: &str, queue| {
             if (topic, queue) == ("T", 1) {
                 manager.commit("G", "T", 1, 61);
                 return Some(60);
             }
             None
-        });
+        };
+        manager.correct(known, |_, _| {});
         assert_eq!(manager.query("G", "T", 1), Some(61));
         manager.commit("G", "T", 1, 60);
-        manager.correct(|_, _| None);
+        manager.correct(|_, _| None, |_, _| {});
         manager.cancel_correction();
         manager.report_queue_end("T", 1, 0);
         assert_eq!(manager.query("G", "T", 1), Some(60));

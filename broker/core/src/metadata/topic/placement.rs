@@ -72,6 +72,14 @@ impl TopicPlacement {
     }
 }
 
+impl Topic {
+    /// The name under which this store has written [`ORDER_QUEUES`], if it is not `own`.
+    pub fn former_order_writer(&self, own: &str) -> Option<&str> {
+        let writer = self.config.attributes.get(ORDER_WRITER)?;
+        (writer != own).then_some(writer.as_str())
+    }
+}
+
 /// Starts and counts the rounds. They run one after the other, and are numbered from 1.
 #[derive(Default)]
 pub struct PlacementRounds {
@@ -151,7 +159,9 @@ impl TopicConfigManager {
         let before = self.table.load_full();
         let changed = |topic: &Topic| {
             let placement = topic.placement.as_deref()?;
-            let queues = next(topic, placement).filter(|q| Some(q) != placement.queues.as_ref())?;
+            let is_renamed = topic.former_order_writer(own).is_some();
+            let is_new = |queues: &OrderQueues| Some(queues) != placement.queues.as_ref();
+            let queues = next(topic, placement).filter(|queues| is_renamed || is_new(queues))?;
             tracing::info!(topic = topic.name(), %queues, "the queues for ordered messages");
             let mut config = topic.config.clone();
             let attributes = &mut config.attributes;

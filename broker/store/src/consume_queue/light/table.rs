@@ -70,7 +70,11 @@ impl LightQueueIndex {
                 queue: "",
                 change: JournalChange::Progress,
             });
-            return self.journal.write();
+            return match self.journal.write() {
+                // An empty file says the same.
+                Err(error) if error.is_disk_full() && self.journal.has_files() => Ok(()),
+                written => written,
+            };
         };
         *self.heads.lock() = heads;
         *self.table.lock() = SavedTableState {

@@ -1,0 +1,92 @@
+//! The expiry of lite topics. It takes two steps: one removes the queues, and the next one their
+//! offsets and leases. Any other operation can come between them.
+
+use store::MessageStore;
+
+use super::history::History;
+use super::model::{Event, LITE_GROUPS, LITE_QUEUES, Name};
+use super::process::BackgroundStep;
+
+/// `lite.topic.expiration` of the parent.
+const EXPIRATION_MS: i64 = 60_000;
+
+impl History {
+    /// Waits until the lite topics are old enough, but one may get another message in time.
+    pub(super) fn let_lite_topics_age(&mut self) {
+        self.environment.time.advance(EXPIRATION_MS + 1);
+        if self.one_in(3) {
+            self.send_lite();
+        }
+        self.expire_lite_topics();
+    }
+
+    pub(super) fn expire_lite_topics(&mut self) {
+        let (store, begin) = (self.store(), self.log_end());
+        let before = LITE_QUEUES.map(|q| (q, store.light_queue(q), store.cached_end_offset(q, 0)));
+        let master = self.master.as_mut().unwrap();
+        master.step(BackgroundStep::LiteExpiry);
+        for (queue, info, end) in before {
+            match (info, self.store().light_queue(queue)) {
+                (Some(info), None) => {
+                    let age = self.now_ms() - info.last_store_timestamp;
+                    assert!(age > EXPIRATION_MS, "{queue} expires after {age} ms");
+                    let has_leases = self.master().state.leases.is_loaded();
+                    assert!(has_leases, "{queue} expires while the leases are read");
+                    self.record(begin, Event::Expired(queue));
+                }
+                (None, _) if end > Some(0) => {
+                    let next = self.store().cached_end_offset(queue, 0);
+                    let left = (next, self.highest_offset(queue));
+                    assert_eq!(left, (Some(0), None), "{queue} is not forgotten");
+                }
+                _ => {}
+            }
+        }
+        self.end_step(begin);
+    }
+
+    /// Takes the second step, if one is due. The rounds at the end of a history let nothing expire.
+    pub(super) fn finish_expiry(&mut self) {
+        let is_due = |store: &MessageStore, queue| {
+            store.light_queue(queue).is_none() && store.cached_end_offset(queue, 0) > Some(0)
+        };
+        while LITE_QUEUES.into_iter().any(|q| is_due(self.store(), q)) {
+            self.expire_lite_topics();
+        }
+    }
+
+    /// The master ends between the two steps, and so does the next one, before it has logged more
+    /// than some messages.
+    pub(super) fn interrupt_expiry(&mut self) {
+        self.load_leases();
+        self.step_master(BackgroundStep::StateLog);
+        self.let_lite_topics_age();
+        if self.rng.bool() {
+            self.catch_up();
+            self.promote_slave();
+        }
+        self.kill_master();
+        for _ in 0..self.rng.usize(..4) {
+            self.send_lite();
+        }
+        self.kill_master();
+    }
+
+    /// Returns whether an expired queue has got a message since the log ended at `begin`.
+    pub(super) fn observe_continuation(&mut self, begin: u64, queue: Name) -> bool {
+        let first = self.store().min_offset(queue, 0);
+        let has_message = first < self.store().max_offset(queue, 0);
+        if has_message {
+            let highest = self.highest_offset(queue);
+            assert!(highest <= Some(first), "{highest:?} skips {queue} {first}");
+            self.record(begin, Event::Continued(queue, first));
+        }
+        has_message
+    }
+
+    fn highest_offset(&self, queue: Name) -> Option<i64> {
+        let offsets = &self.master().state.metadata.offsets;
+        let of_group = |group: &Name| offsets.query(group, queue, 0);
+        LITE_GROUPS.iter().filter_map(of_group).max()
+    }
+}
