@@ -643,8 +643,7 @@ func run(name string, scenario func(*rig), r *rig) (verdict string) {
 	return fmt.Sprintf("PASS %s %d", name, time.Since(began).Milliseconds())
 }
 
-// onPanic lets the process go on after the errors of the client that a busy machine causes: in the callback of an asynchronous send that
-// has timed out, and with the second copy of a reply.
+// onPanic lets the process go on after two known panics inside the client, which have nothing to do with the servers' correctness.
 func onPanic(why any) {
 	stack := string(debug.Stack())
 	if !strings.Contains(stack, "(*remotingClient).receiveAsync") && !strings.Contains(stack, "PutResponseMessage") {
