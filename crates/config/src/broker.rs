@@ -196,7 +196,7 @@ keys! {
     Dynamic "maxLiteTopicSize" max_lite_topic_size: i32 = 64 => 1..=120, "longest name of a lite topic in bytes";
     Dynamic "maxLiteSubscriptionCount" max_lite_subscription_count: i64 = 100_000 => 0..=MAX_I32, "most subscriptions to lite topics, of all clients together";
     Dynamic "liteSubscriptionCheckTimeoutMills" lite_subscription_check_timeout_mills: i64 = 180_000 => 1..=i64::MAX, "ms without a request after which a client loses its subscriptions to lite topics";
-    Dynamic "minLiteTTl" min_lite_ttl: i64 = 900_000 => 0..=i64::MAX, "least ms for which a lite topic stays after its last message, whatever `lite.topic.expiration` says";
+    Dynamic "minLiteTTl" min_lite_ttl: i64 = 900_000 => 0..=i64::MAX, "least ms for which a lite topic stays after its last message and after a broker has become master, whatever `lite.topic.expiration` says";
     Dynamic "liteTtlCheckInterval" lite_ttl_check_interval: i64 = 120_000 => 1..=i64::MAX, "ms between two searches for lite topics that have expired";
     Dynamic "defaultMessageRequestMode" default_message_request_mode: String = "PULL".to_owned(), "how a group consumes whose 5.x clients let the broker assign queues: PULL or POP; `mqadmin setConsumeMode` decides it for a single group and topic";
     Dynamic "defaultPopShareQueueNum" default_pop_share_queue_num: i32 = -1 => -1..=MAX_I32, "with POP: each consumer also gets the queues of this many others; -1 or 0: every consumer gets all queues";
