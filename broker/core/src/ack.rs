@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
 use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
@@ -316,6 +317,23 @@ impl SendResponseEncoder {
     }
 }
 
+/// How far the log was when an epoch ended.
+#[derive(Debug)]
+struct EndedAckEpoch {
+    era: u64,
+    marks: CommitLogWatermarks,
+    replicated: u64,
+}
+
+impl EndedAckEpoch {
+    /// Whether the records of this response were committed, and as durable as their level needs.
+    /// The end 0 stands for a request without records, whose decision may be outdated.
+    fn has_committed(&self, level: SendAckLevel, answer: &SendAck) -> bool {
+        let reached = level.reached(&self.marks, self.replicated);
+        answer.era == self.era && (1..=reached.min(self.marks.confirm)).contains(&answer.end)
+    }
+}
+
 /// All waiting responses.
 #[derive(Debug)]
 pub struct PendingSendAckTable {
@@ -330,6 +348,8 @@ pub struct PendingSendAckTable {
     not_replicated: (i32, &'static str),
     bytes: AtomicI64,
     era: AtomicU64,
+    /// The last epoch, until this broker is master again. Locked while `era` changes.
+    ended: Mutex<Option<EndedAckEpoch>>,
     writer: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
 }
@@ -347,6 +367,7 @@ impl PendingSendAckTable {
             not_replicated: (response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED),
             bytes: AtomicI64::new(0),
             era: AtomicU64::new(0),
+            ended: Mutex::default(),
             writer: ArcSwap::from_pointee(writer),
             metrics,
         }
@@ -435,7 +456,7 @@ impl PendingSendAckTable {
         };
         let back = self.queue(level).wait(end, waiting, current)?;
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
-        Some(self.check_epoch(back.answer))
+        Some(self.check_epoch(level, back.answer))
     }
 
     /// Sends every response whose position is reached.
@@ -473,17 +494,34 @@ impl PendingSendAckTable {
         self.era.load(Ordering::Acquire)
     }
 
-    /// Answers all waiting sends with "outcome unknown", because the group's log may lose their
-    /// messages. Sends that were appended but are not queued yet get the same response. Call this
-    /// before other messages can take their place in the log.
-    pub fn begin_epoch(&self) {
-        self.era.fetch_add(1, Ordering::AcqRel);
+    /// Answers the waiting sends that these positions do not cover with "outcome unknown", because
+    /// the group's log may lose their messages. Sends that were appended but are not queued yet get
+    /// the same responses. Call this before other messages can take their place in the log.
+    pub fn begin_epoch(&self, marks: CommitLogWatermarks, replicated: u64) {
+        let mut ended = self.ended.lock();
+        *ended = Some(EndedAckEpoch {
+            era: self.era.fetch_add(1, Ordering::AcqRel),
+            marks,
+            replicated,
+        });
+        drop(ended);
+        self.release(&marks, replicated);
         self.fail_all(COMMIT_UNKNOWN_REMARK);
     }
 
-    /// Returns the response, or "outcome unknown" if the era has changed.
-    pub fn check_epoch(&self, answer: SendAck) -> SendAck {
-        if answer.era == self.epoch() {
+    /// From now on, every send of an earlier epoch has an unknown outcome. Call this before the
+    /// broker is master again, because its log may have been cut meanwhile.
+    pub fn forget_ended_epoch(&self) {
+        *self.ended.lock() = None;
+    }
+
+    /// Returns the response, or "outcome unknown" if its epoch ended before it was committed.
+    pub fn check_epoch(&self, level: SendAckLevel, answer: SendAck) -> SendAck {
+        let was_committed = || {
+            let ended = self.ended.lock();
+            (ended.as_ref()).is_some_and(|ended| ended.has_committed(level, &answer))
+        };
+        if answer.era == self.epoch() || was_committed() {
             return answer;
         }
         SendAck {
@@ -724,6 +762,38 @@ mod tests {
         let back = table.wait(SendAckLevel::Confirmed, &a, answer(1, 200), || 200);
         assert_eq!(back.map(|a| a.opaque), Some(1));
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
+    }
+
+    #[test]
+    fn a_committed_send_succeeds_although_its_thread_comes_after_the_end_of_the_epoch() {
+        use SendAckLevel::{Confirmed, Flushed, Written};
+        const UNKNOWN: i32 = response_code::SYSTEM_ERROR;
+        let (table, a) = (table(), connection());
+        for (opaque, end) in [(1, 300), (2, 301)] {
+            let back = table.wait(Confirmed, &a, answer(opaque, end), || 0);
+            assert!(back.is_none());
+        }
+        let at_the_end = CommitLogWatermarks {
+            written: 400,
+            ..marks(300, 200)
+        };
+        table.begin_epoch(at_the_end, u64::MAX);
+        assert_eq!(sent(&a), [(1, 0), (2, UNKNOWN)]);
+        let late = |level, end| {
+            let late = SendAck {
+                end,
+                ..answer(3, 100)
+            };
+            table.wait(level, &a, late, || 0).unwrap().code
+        };
+        for (level, last) in [(Confirmed, 300), (Flushed, 200), (Written, 300)] {
+            assert_eq!([late(level, last), late(level, last + 1)], [0, UNKNOWN]);
+        }
+        assert_eq!(late(Confirmed, 0), UNKNOWN, "it has appended nothing");
+        table.forget_ended_epoch();
+        assert_eq!(late(Confirmed, 100), UNKNOWN);
+        table.begin_epoch(at_the_end, u64::MAX);
+        assert_eq!(late(Confirmed, 100), UNKNOWN, "two epochs ago");
     }
 
     #[test]

@@ -579,13 +579,19 @@ impl BrokerState {
         )
     }
 
-    /// Called when an elected master's log may lose messages that are not committed. Answers all
-    /// waiting sends with "outcome unknown".
+    /// Called when an elected master's log may lose messages that are not committed. Answers their
+    /// sends with "outcome unknown".
     pub fn mark_pending_unknown(&self) {
-        // Another thread may be about to answer those that are committed.
+        self.mark_unknown_behind(0);
+    }
+
+    /// The same if the log is known to be committed up to this position. The store's confirm offset
+    /// follows later, while another thread is writing.
+    pub fn mark_unknown_behind(&self, committed: u64) {
+        let mut marks = self.store.watermarks();
+        marks.confirm = marks.confirm.max(committed);
         let replicated = self.replicas.replicated_position();
-        self.acks.release(&self.store.watermarks(), replicated);
-        self.acks.begin_epoch();
+        self.acks.begin_epoch(marks, replicated);
         self.state_log.end_writing();
         self.schedule.roll_back();
         self.half_messages.invalidate();
@@ -608,6 +614,7 @@ impl BrokerState {
     /// the end of their queues; otherwise consumers and delay levels would skip the next messages.
     /// Call this before the broker accepts messages as a master.
     pub fn prepare_to_lead(&self) {
+        self.acks.forget_ended_epoch();
         self.state_log.begin_writing(|| {
             self.store.record_promotion();
             self.schedule.correct_offsets();

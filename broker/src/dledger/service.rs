@@ -759,10 +759,10 @@ impl RaftDriver {
         self.transport.set_peers(&peers);
     }
 
-    /// Answers all waiting sends with "outcome unknown".
+    /// Answers the sends that are not committed with "outcome unknown".
     fn mark_pending_unknown(&self) {
         if let Some(broker) = self.broker.upgrade() {
-            broker.mark_pending_unknown();
+            broker.mark_unknown_behind(self.committed.load(Ordering::Acquire));
         }
     }
 

@@ -65,7 +65,7 @@ impl<'a> SendAckWriter<'a> {
         let writer = broker.acks.writer();
         for PendingSendAck { level, answer } in responses {
             let ready = if level.reached(&self.marks, self.replicated) >= answer.end {
-                Some(broker.acks.check_epoch(answer))
+                Some(broker.acks.check_epoch(level, answer))
             } else {
                 let reached = || broker.reached(level);
                 broker.acks.wait(level, connection, answer, reached)
