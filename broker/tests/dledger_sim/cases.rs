@@ -408,6 +408,23 @@ fn a_planned_hand_over_leaves_no_record_in_doubt() {
 }
 
 #[test]
+fn a_successor_that_is_late_leaves_no_record_in_doubt() {
+    let (mut world, leader) = group(3, true);
+    world.resting = true;
+    world.for_ms(500);
+    let (doubtful, to) = (world.count.doubtful, others(&world, leader)[0]);
+    world.freeze(to, 800);
+    assert_eq!(world.member(leader).transfer(to), Ok(()));
+    world.on(leader, |m| m.propose_pending());
+    world.resting = false;
+    world.for_ms(700);
+    assert!(!world.send_to(leader));
+    assert!(world.until(1_000, move |w| w.leader() == Some(to)));
+    assert_eq!(world.count.doubtful, doubtful);
+    world.heal();
+}
+
+#[test]
 fn a_hand_over_to_who_does_not_answer_is_given_up() {
     let (mut world, leader) = group(3, true);
     let to = others(&world, leader)[0];

@@ -28,7 +28,7 @@ pub use eligibility::{LeaderIneligibility, STALL_TICKS};
 use entries::{StagedRaftEntries, watermark};
 pub use flow_control::MAX_INFLIGHT_CATCHING_UP;
 use messages::to_raft;
-use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
+use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS, TAKEOVER_TICKS};
 use votes::VoteTally;
 
 /// Milliseconds between two ticks.
@@ -824,6 +824,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 let committed = self.raw.raft.raft_log.committed;
                 if self.leading.is_some() && committed == last && matched == last {
                     self.raw.transfer_leader(to);
+                    let until = self.ticks + TAKEOVER_TICKS;
                     self.transfer = Some(LeaderTransferState::Asked { until });
                     self.advance(None)?;
                 } else if self.ticks >= until {

@@ -4,9 +4,12 @@ use super::{MAX_LAG_ENTRIES, RaftMember, RaftRequestError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
-/// A transfer must be complete within this many ticks: 500 ms, because the group takes no sends
-/// meanwhile.
-const TRANSFER_TICKS: u64 = 25;
+/// The successor must have all entries within this many ticks: 500 ms, because the group takes no
+/// sends meanwhile.
+const DRAIN_TICKS: u64 = 25;
+/// Ticks for which the gate stays closed after the successor was asked: 1 s. The request cannot be
+/// taken back, so a late successor leaves the outcome of all later sends unknown.
+pub(super) const TAKEOVER_TICKS: u64 = 50;
 /// Ticks until the leadership is offered to the preferred member: after an election (1 s), after
 /// the member was not ready (140 ms), and after it did not take over (10 s).
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
@@ -23,7 +26,7 @@ pub(super) enum LeaderTransferState {
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
-    /// the other member to take over. The transfer is given up after 500 ms.
+    /// the other member to take over. The wait is given up after 500 ms, the takeover after 1 s.
     /// [`RaftOutput::role`](super::RaftOutput::role) reports that it is complete.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
@@ -50,7 +53,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.gate.close(RaftProposalRejection::Paused);
         self.transfer = Some(LeaderTransferState::Draining {
             to,
-            until: self.ticks + TRANSFER_TICKS,
+            until: self.ticks + DRAIN_TICKS,
         });
         Ok(())
     }
