@@ -383,14 +383,10 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     const OLD: usize = 400;
     // Messages are small; otherwise the ring in memory would have to hold four large ones.
     let rig = TestBroker::start_with(|config| config.max_message_size = 64 << 10).await;
-    let mut sends = tokio::task::JoinSet::new();
-    let sender = Arc::new(rig.client());
+    // One at a time, because the broker refuses what does not fit into the ring.
     for _ in 0..OLD {
-        let sender = sender.clone();
-        sends.spawn(async move { sender.send(message_of(vec![b'o'; 16 << 10])).await.code });
-    }
-    while let Some(code) = sends.join_next().await {
-        assert_eq!(code.unwrap(), response_code::SUCCESS);
+        let sent = rig.admin.send(message_of(vec![b'o'; 16 << 10])).await;
+        assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
     }
     // All threads that read from disk hang.
     let (release, held) = std::sync::mpsc::channel::<()>();
