@@ -213,7 +213,12 @@ impl Broker {
                 groups: config.join("subscriptionGroup.json"),
                 users: config.join("users.json"),
             };
-            ReplicatedMetadata::new(Arc::clone(&store), files, prepared.tables)
+            ReplicatedMetadata::new(
+                Arc::clone(&store),
+                files,
+                prepared.tables,
+                settings.election_timeout.duration(),
+            )
         });
         let opened = Arc::clone(&store);
         let recorded = ha::MemberFiles::new(&settings).record_power_loss(&store);
@@ -511,7 +516,7 @@ impl Broker {
             let handed = tokio::task::spawn_blocking(move || {
                 context.state.state_log.tick();
                 if let Some(group) = context.group.get() {
-                    group.retire();
+                    group.retire(context.state.node.settings.election_timeout.duration());
                 }
             });
             let _ = handed.await;

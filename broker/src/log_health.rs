@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use broker_raft::member::{STALL_TICKS, TICK_MS};
+use broker_core::node::settings::BrokerSettings;
+use broker_raft::member::stall_timeout;
 use store::MessageStore;
 
-/// A log that has accepted nothing for this long counts as full.
-const STALL: Duration = Duration::from_millis(STALL_TICKS * TICK_MS);
 /// Time that a background flush may take after it is due. A slow disk may need long for everything
 /// that is waiting.
 const FLUSH_STALL: Duration = Duration::from_secs(30);
@@ -35,18 +34,21 @@ impl CommitLogHealthSample {
 
 /// Decides whether the log accepts appends, and since when.
 pub(crate) struct CommitLogCapacityMonitor {
+    /// The longest time until written data is flushed.
     flush_due_after: Duration,
+    /// A log that has accepted nothing for this long counts as full.
+    stall_timeout: Duration,
     full_since: Option<Instant>,
     flushed: u64,
     flushed_at: Instant,
 }
 
 impl CommitLogCapacityMonitor {
-    /// `flush_due_after` is the longest time until written data is flushed
-    /// (`flushCommitLogThoroughInterval`).
-    pub(crate) fn new(flush_due_after: Duration, now: Instant) -> Self {
+    pub(crate) fn new(settings: &BrokerSettings, now: Instant) -> Self {
+        let thorough = settings.raw.flush_commit_log_thorough_interval;
         Self {
-            flush_due_after,
+            flush_due_after: Duration::from_millis(u64::try_from(thorough).unwrap_or(0)),
+            stall_timeout: stall_timeout(settings.election_timeout.duration()),
             full_since: None,
             flushed: 0,
             flushed_at: now,
@@ -66,7 +68,9 @@ impl CommitLogCapacityMonitor {
             (self.flushed, self.flushed_at) = (log.flushed, now);
         }
         log.writable
-            && self.full_since.is_none_or(|since| now - since < STALL)
+            && self
+                .full_since
+                .is_none_or(|since| now - since < self.stall_timeout)
             && now - self.flushed_at < self.flush_due_after + FLUSH_STALL
     }
 }
@@ -77,6 +81,15 @@ mod tests {
 
     const DUE: Duration = Duration::from_secs(10);
     const SECOND: Duration = Duration::from_secs(1);
+    const STALL: Duration = Duration::from_secs(3);
+
+    fn monitor(now: Instant) -> CommitLogCapacityMonitor {
+        let config = config::broker::BrokerConfig {
+            broker_ip1: "127.0.0.1".to_owned(),
+            ..Default::default()
+        };
+        CommitLogCapacityMonitor::new(&BrokerSettings::new(config).unwrap(), now)
+    }
 
     fn log(written: u64, flushed: u64) -> CommitLogHealthSample {
         CommitLogHealthSample {
@@ -90,7 +103,7 @@ mod tests {
     #[test]
     fn a_full_disk_is_no_room_at_once_and_a_bound_of_the_log_only_after_a_while() {
         let now = Instant::now();
-        let mut room = CommitLogCapacityMonitor::new(DUE, now);
+        let mut room = monitor(now);
         let full = CommitLogHealthSample {
             writable: false,
             ..log(9, 9)
@@ -114,7 +127,7 @@ mod tests {
     #[test]
     fn a_background_flush_that_hangs_is_no_room_in_the_end() {
         let now = Instant::now();
-        let mut room = CommitLogCapacityMonitor::new(DUE, now);
+        let mut room = monitor(now);
         let late = DUE + FLUSH_STALL;
         assert!(
             room.accepts_appends(log(9, 9), now + 5 * late),

@@ -61,8 +61,7 @@ const PROPAGATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval in which a slave asks again when the name servers know no master of its group.
 const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a former master waits for its successor's registration, and how often it looks.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval in which a former master checks whether its successor has registered.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A master that restarts, or starts after its slave, is back within this time.
@@ -455,7 +454,7 @@ impl NamesrvRegistrationWorker {
         }
         let mut roles = broker.node.role.subscribe();
         tokio::select! {
-            _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, waits.join_all()) => {}
+            _ = tokio::time::timeout(broker.node.settings.election_timeout.duration(), waits.join_all()) => {}
             _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
         }
     }

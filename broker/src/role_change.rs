@@ -9,7 +9,7 @@ use broker_core::node::role::ReplicaRole;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use tokio_util::sync::CancellationToken;
 
-use crate::messaging::pull;
+use crate::messaging::{forward, pull};
 use crate::processor::client_manage::notify_members;
 
 /// Interval in which the member notes that its process runs.
@@ -40,7 +40,10 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
     let mut roles = broker.node.role.subscribe();
     let mut before = roles.borrow_and_update().role;
     loop {
-        broker.clients.forwarding.tick(Instant::now());
+        broker
+            .clients
+            .forwarding
+            .tick(Instant::now(), forward::freeze_timeout(broker));
         if tokio::time::timeout(TICK, roles.changed()).await.is_err() {
             continue;
         }

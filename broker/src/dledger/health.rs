@@ -3,15 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use broker_raft::member::{STALL_TICKS, TICK_MS};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-
-/// The group's thread hangs if it has not finished a loop for this long.
-const STALL: Duration = Duration::from_millis(STALL_TICKS * TICK_MS);
 
 /// Notes when the group's thread last finished a loop, so that other threads can see whether it
 /// hangs.
 pub(super) struct RaftDriverWatchdog {
+    /// The group's thread hangs if it has not finished a loop for this long.
+    stall_timeout: Duration,
     began: Instant,
     last_ms: AtomicU64,
     /// Whether the broker lost its role because the thread hung.
@@ -21,8 +19,9 @@ pub(super) struct RaftDriverWatchdog {
 }
 
 impl RaftDriverWatchdog {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(stall_timeout: Duration) -> Self {
         Self {
+            stall_timeout,
             began: Instant::now(),
             last_ms: AtomicU64::new(0),
             deposed: Mutex::new(false),
@@ -43,7 +42,7 @@ impl RaftDriverWatchdog {
     /// Whether the thread hangs.
     pub(super) fn is_stalled(&self) -> bool {
         let last = self.last_ms.load(Ordering::Acquire);
-        Duration::from_millis(self.now_ms().saturating_sub(last)) >= STALL
+        Duration::from_millis(self.now_ms().saturating_sub(last)) >= self.stall_timeout
     }
 
     /// Whether the broker lost its role meanwhile. While the guard is held, no other thread can
@@ -74,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_comes_round_does_not_hang() {
-        let pulse = RaftDriverWatchdog::new();
+        let pulse = RaftDriverWatchdog::new(Duration::MAX);
         pulse.beat();
         assert!(!pulse.is_stalled());
         assert!(!pulse.ended_within(Duration::ZERO));

@@ -29,6 +29,7 @@ use broker_core::metadata::committer::{
 };
 use broker_core::{BrokerState, config_file};
 use broker_raft::entry::RaftEntryKind;
+use broker_raft::member::stall_timeout;
 use parking_lot::{Condvar, Mutex};
 use protocol::body::TopicConfig;
 use store::{FRAME_HEADER, MessageStore, PutError};
@@ -49,9 +50,6 @@ const RENEW_BATCH_BYTES: u64 = 4 * MAX_ENTRY_BYTES;
 /// A row is appended again when the log behind its last entry is longer than one segment and than
 /// this many times the size of all rows.
 const RENEW_BEHIND: u64 = 16;
-/// If a change is not applied within this time, its outcome is reported as unknown. Clients wait 3
-/// s.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval in which changed metadata is saved, and rows are searched that have to be appended
 /// again.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
@@ -89,6 +87,8 @@ enum MetadataApplyJob {
 /// The metadata of a member, between the broker's managers of topics, groups and users, and the
 /// log.
 pub struct ReplicatedMetadata {
+    /// If a change is not applied within this time, its outcome is reported as unknown.
+    commit_timeout: Duration,
     store: Arc<MessageStore>,
     files: MetadataFiles,
     piece: u64,
@@ -172,6 +172,7 @@ impl ReplicatedMetadata {
         store: Arc<MessageStore>,
         files: MetadataFiles,
         saved: Option<MetadataCheckpoint>,
+        election_timeout: Duration,
     ) -> Arc<Self> {
         let (base, last) = (store.compacted_entry().index, store.last_entry().index);
         let began = begin_from(saved.as_ref(), base, last, |saved| {
@@ -191,6 +192,7 @@ impl ReplicatedMetadata {
             began.complete,
         );
         let tables = Arc::new(Self {
+            commit_timeout: stall_timeout(election_timeout),
             piece: MAX_ENTRY_BYTES.min(store.segment_size() / MIN_ENTRIES_PER_SEGMENT),
             files,
             starts_empty,
@@ -575,7 +577,7 @@ impl MetadataCommitter for ReplicatedMetadata {
             let newest = self.ledger.lock().newest();
             let mut progress = self.progress.subscribe();
             let done = progress.wait_for(|p| p.era != since.era || p.applied >= newest);
-            match tokio::time::timeout(COMMIT_TIMEOUT, done).await {
+            match tokio::time::timeout(self.commit_timeout, done).await {
                 Ok(Ok(progress)) if progress.era == since.era => Ok(()),
                 _ => Err(MetadataCommitUnknown),
             }

@@ -24,7 +24,7 @@ use broker_raft::entry::{
 use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
     LeaderIneligibility, RaftCommitWatermark, RaftMember, RaftMemberError, RaftOutput,
-    RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS,
+    RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
 };
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
@@ -46,8 +46,6 @@ const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// Limit for the response to a request to the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit for the transfer of the leadership before a stop.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the check whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after the return of a member until the leader registers again. A member that comes back may
@@ -234,10 +232,12 @@ impl DLedgerHandle {
             Arc::clone(&store),
             flushed,
         );
+        let election_timeout = broker.node.settings.election_timeout.duration();
         let settings = RaftSettings {
             id: config.id,
             conf: Membership::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
             preferred: config.preferred,
+            election_timeout,
             unclean: prepared
                 .saved
                 .as_ref()
@@ -281,10 +281,8 @@ impl DLedgerHandle {
             Arc::clone(&broker.node.tls),
         )?;
         let status = Arc::new(Mutex::new(None));
-        let thorough = broker.node.settings.raw.flush_commit_log_thorough_interval;
-        let flush_due_after = Duration::from_millis(u64::try_from(thorough).unwrap_or(0));
         let failure = Arc::new(Mutex::new(None));
-        let pulse = Arc::new(RaftDriverWatchdog::new());
+        let pulse = Arc::new(RaftDriverWatchdog::new(stall_timeout(election_timeout)));
         let mut driver = RaftDriver {
             broker: Arc::downgrade(broker),
             store: Arc::clone(&store),
@@ -300,7 +298,7 @@ impl DLedgerHandle {
             id: config.id,
             member,
             pulse: Arc::clone(&pulse),
-            room: CommitLogCapacityMonitor::new(flush_due_after, Instant::now()),
+            room: CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now()),
             unfit: None,
             leads: None,
             active: BTreeSet::new(),
@@ -471,12 +469,12 @@ impl DLedgerHandle {
 
     /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
     /// transfers the leadership so that the others need no election. Blocks until that is done or
-    /// its limit has passed.
-    pub fn retire(&self) {
+    /// `limit` has passed.
+    pub fn retire(&self, limit: Duration) {
         self.inbox.push(RaftDriverEvent::Retire);
         let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
         let alone = |s: &RaftStatus| s.conf.voters.len() < 2;
-        let until = Instant::now() + LEADER_TRANSFER_TIMEOUT;
+        let until = Instant::now() + limit;
         while self.status().is_some_and(|s| leads(&s) && !alone(&s)) {
             if Instant::now() >= until {
                 tracing::warn!("the leadership could not be transferred");

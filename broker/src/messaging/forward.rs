@@ -38,14 +38,10 @@ pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
 /// The ext field of such a request with the term in which its receiver was master.
 pub(crate) const MASTER_TERM: &str = "masterTerm";
 
-/// Longest wait of a request for a master. Stock producers give up after 3 s.
-const MAX_HOLD: Duration = Duration::from_secs(2);
-/// Longest wait for the responses of a former master, before requests go to the next one.
-const MAX_HOLD_FOR_ORDER: Duration = Duration::from_secs(1);
 /// A held request is looked at again after a quarter of its wait so far, within these limits.
 const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
 const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
-/// Requests of a client that follow each other within this time share one [`MAX_HOLD`]. Otherwise
+/// Requests of a client that follow each other within this time share one [`max_hold`]. Otherwise
 /// each of a long queue would wait in turn.
 const HOLD_GAP: Duration = Duration::from_millis(500);
 /// How long the master has for a response. Its longest wait is 12 s, for a reply to a producer.
@@ -137,7 +133,7 @@ impl RequestForwarder {
             let is_current = (link.term, Some(&*link.address)) == (role.term, master);
             if !is_current
                 && link.unanswered.load(Ordering::Acquire) > 0
-                && let Some(delay) = self.hold_within(MAX_HOLD_FOR_ORDER, now)
+                && let Some(delay) = self.hold_within(max_hold_for_order(broker), now)
             {
                 return ForwardDecision::Hold(delay);
             }
@@ -153,7 +149,7 @@ impl RequestForwarder {
                     policy,
                     ForwardPolicy::Always | ForwardPolicy::AlsoWithFixedRoles
                 );
-            let delay = waits.then(|| self.hold()).flatten();
+            let delay = waits.then(|| self.hold(broker)).flatten();
             return delay.map_or(ForwardDecision::Local, ForwardDecision::Hold);
         }
         if let Err(refused) = check_running(broker, now) {
@@ -175,7 +171,7 @@ impl RequestForwarder {
         }
         let can_serve = policy == ForwardPolicy::IfReachable && role.role == ReplicaRole::Slave;
         let waits = is_connecting || is_elected && !can_serve;
-        match waits.then(|| self.hold()).flatten() {
+        match waits.then(|| self.hold(broker)).flatten() {
             Some(delay) => ForwardDecision::Hold(delay),
             None if can_serve => ForwardDecision::Local,
             None if is_elected => ForwardDecision::Refuse(unavailable(
@@ -190,8 +186,8 @@ impl RequestForwarder {
 
     /// The time until the next attempt for a request that cannot be served now; `None` if the
     /// client has waited long enough.
-    pub(crate) fn hold(&mut self) -> Option<Duration> {
-        self.hold_within(MAX_HOLD, Instant::now())
+    pub(crate) fn hold(&mut self, broker: &BrokerState) -> Option<Duration> {
+        self.hold_within(max_hold(broker), Instant::now())
     }
 
     fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
@@ -243,6 +239,22 @@ impl Drop for RequestForwarder {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Longest wait of a request for a master: 2 s by default, because stock producers give up after 3 s.
+fn max_hold(broker: &BrokerState) -> Duration {
+    broker.node.settings.election_timeout.duration()
+}
+
+/// Longest wait for the responses of a former master, before requests go to the next one.
+fn max_hold_for_order(broker: &BrokerState) -> Duration {
+    max_hold(broker) / 2
+}
+
+/// A process that has not run for this long finds requests in its sockets that their producers have
+/// given up, and repeated elsewhere.
+pub(crate) fn freeze_timeout(broker: &BrokerState) -> Duration {
+    max_hold(broker) * 3 / 2
 }
 
 /// Whether this broker is a master that is not about to stop.
@@ -479,7 +491,7 @@ pub(crate) async fn drain(broker: &BrokerState) {
     }
     let mut is_done = forwarding.unanswered() == 0;
     forwarding.close();
-    let until = Instant::now() + MAX_HOLD;
+    let until = Instant::now() + max_hold(broker);
     while !is_done && Instant::now() < until {
         // A consumer pulls again at once. The pause lets it get the refusal.
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
@@ -536,7 +548,8 @@ mod tests {
     #[test]
     fn requests_that_follow_each_other_share_one_wait() {
         let (mut forwarder, start) = (RequestForwarder::default(), Instant::now());
-        let mut hold = |ms| forwarder.hold_within(MAX_HOLD, start + Duration::from_millis(ms));
+        let limit = Duration::from_secs(2);
+        let mut hold = |ms| forwarder.hold_within(limit, start + Duration::from_millis(ms));
         assert_eq!(hold(0), Some(MIN_HOLD_STEP));
         for ms in (400..2_000).step_by(400) {
             assert_eq!(hold(ms), Some(MAX_HOLD_STEP));

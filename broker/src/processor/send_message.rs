@@ -93,7 +93,7 @@ pub(super) fn send(
             if refused.is_not_master
                 && broker.node.role.current().term != 0
                 && !broker.clients.forwarding.is_last_master()
-                && let Some(delay) = local.forwarder.hold()
+                && let Some(delay) = local.forwarder.hold(broker)
             {
                 return connection.defer_request(delay);
             }

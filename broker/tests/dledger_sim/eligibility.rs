@@ -2,13 +2,13 @@
 //! stop.
 
 use broker_raft::entry::RaftMembershipChange;
-use broker_raft::member::{LeaderIneligibility, RaftRequestError, RaftRole, STALL_TICKS, TICK_MS};
+use broker_raft::member::{LeaderIneligibility, RaftRequestError, RaftRole};
 use broker_raft::message::RaftPeerMessageType;
 
 use crate::cases::{group, others};
 use crate::world::{SimConfig, SimNode, Simulation};
 
-const STALLED: u64 = STALL_TICKS * TICK_MS;
+const STALLED: u64 = 3_000;
 
 /// A group of three in which the preferred member leads.
 fn led_by(preferred: u64) -> Simulation {

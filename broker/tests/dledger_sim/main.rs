@@ -17,12 +17,16 @@ mod world;
 use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use harness::env_number;
 use world::{SimConfig, Simulation};
 
 /// Number of random histories in a normal run.
 const SEEDS: u64 = 1000;
+/// The default of `electionTimeoutMs`.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
+const ELECTION_TICKS: usize = broker_raft::member::ticks_in(ELECTION_TIMEOUT) as usize;
 
 #[test]
 fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {

@@ -131,6 +131,7 @@ fn what_the_core_costs_an_entry() {
                     id,
                     conf: conf.clone(),
                     preferred: None,
+                    election_timeout: crate::ELECTION_TIMEOUT,
                     unclean: false,
                     tables: 0,
                     now_ms: 1,

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use broker_raft::entry::{Membership, RaftMemberRecoveryState};
 use broker_raft::gate::RaftProposalGate;
-use broker_raft::member::{ELECTION_TICKS, RaftMember, RaftRole, RaftSettings};
+use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 
+use crate::ELECTION_TICKS;
 use crate::measure::{InMemoryLog, NullStateStore};
 
 type InMemoryMember = RaftMember<InMemoryLog, NullStateStore>;
@@ -24,6 +25,7 @@ fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
         id,
         conf: Membership::of_voters((1..=of).map(|id| (id, format!("n{id}:1")))),
         preferred: None,
+        election_timeout: crate::ELECTION_TIMEOUT,
         unclean: false,
         tables: 0,
         now_ms: life,

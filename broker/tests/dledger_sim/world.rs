@@ -13,8 +13,7 @@ use broker_raft::entry::{
 };
 use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
-    ELECTION_TICKS, RaftCommitWatermark, RaftMember, RaftOutput, RaftRole, RaftRoleState,
-    RaftSettings, TICK_MS,
+    RaftCommitWatermark, RaftMember, RaftOutput, RaftRole, RaftRoleState, RaftSettings, TICK_MS,
 };
 use broker_raft::message::{APPEND_BYTES, RaftPeerMessage};
 
@@ -395,6 +394,7 @@ impl Simulation {
             id,
             conf: configured,
             preferred: self.plan.preferred,
+            election_timeout: crate::ELECTION_TIMEOUT,
             unclean: std::mem::take(&mut node.unclean),
             tables,
             now_ms,
@@ -723,7 +723,7 @@ impl Simulation {
                 // Clocks run at different speeds, and some jump.
                 let mut next = TICK_MS - 1 + self.random.below(3);
                 if self.plan.fault_every > 0 && !self.healed && self.random.permille(2) {
-                    for _ in 0..self.random.below(2 * ELECTION_TICKS as u64) {
+                    for _ in 0..self.random.below(2 * crate::ELECTION_TICKS as u64) {
                         self.on(id, SimMember::tick);
                     }
                     next += self.random.below(200);

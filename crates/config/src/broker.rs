@@ -7,7 +7,10 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::key::{ConfigKey, ConfigKeyMutability, ConfigValue, Redacted, keys};
+use crate::key::{
+    ConfigKey, ConfigKeyMutability, ConfigValue, MAX_ELECTION_TIMEOUT_MS, MIN_ELECTION_TIMEOUT_MS,
+    Redacted, keys,
+};
 use crate::properties::{self, Properties};
 use crate::upstream_defaults::UPSTREAM_DEFAULTS;
 
@@ -173,6 +176,7 @@ keys! {
     Dynamic "minInSyncReplicas" min_in_sync_replicas: i32 = 1 => 1..=64, "copies that must be in sync, else a SYNC_MASTER answers SLAVE_NOT_AVAILABLE; also the lower limit for enableAutoInSyncReplicas";
     Dynamic "allAckInSyncStateSet" all_ack_in_sync_state_set: bool = false, "a SYNC_MASTER waits for every slave that is in sync";
     Dynamic "enableAutoInSyncReplicas" enable_auto_in_sync_replicas: bool = false, "a SYNC_MASTER waits only for as many copies as are in sync, but at least for minInSyncReplicas";
+    AtStart "electionTimeoutMs" election_timeout_ms: i32 = 2_000 => MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS, "in a dledger group and in controller mode: ms for which a master may be silent before another one is elected, and for which requests wait for a master; leases and the limits of a handover follow from it. Keep the timeouts of clients above it (RocketCluster's own key)";
     AtStart "masterCatchUpTimeoutMs" master_catch_up_timeout_ms: i32 = 30_000 => 1..=MAX_I32, "after a power cut a SYNC_MASTER waits this many ms for a slave that may have messages which it lost; after that it stays unregistered (RocketCluster's own key)";
     AtStart "masterCatchUpGoOn" master_catch_up_go_on: bool = false, "after masterCatchUpTimeoutMs, serve without a response from a slave (RocketCluster's own key)";
     Dynamic "enableSlaveActingMaster" enable_slave_acting_master: bool = false, "while the master of a group is gone, name servers with supportActingMaster=true show consumers its slave with the smallest id in its place; set it on all brokers of the group";

@@ -5,6 +5,12 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+/// The range of `electionTimeoutMs`. The shortest lease is a quarter of it, and must outlast two
+/// heartbeats.
+pub const MIN_ELECTION_TIMEOUT_MS: i64 = 1_000;
+/// See [`MIN_ELECTION_TIMEOUT_MS`].
+pub const MAX_ELECTION_TIMEOUT_MS: i64 = 600_000;
+
 /// A type of a key's value.
 pub(crate) trait ConfigValue: Sized {
     const TYPE: &'static str;

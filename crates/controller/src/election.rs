@@ -16,7 +16,7 @@ use protocol::controller::{
 };
 
 use crate::table::{GroupChange, GroupTable};
-use crate::{MAX_GROUPS, MAX_MEMBERS, MEMBER_TIMEOUT};
+use crate::{MAX_GROUPS, MAX_MEMBERS};
 
 /// A requested switchover that has not begun within this time is dropped.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -125,7 +125,7 @@ struct MemberSession {
 
 impl MemberSession {
     fn is_silent(&self, now: Duration) -> bool {
-        now.saturating_sub(self.heard_at) >= MEMBER_TIMEOUT
+        now.saturating_sub(self.heard_at) >= self.report.election_timeout.duration()
     }
 
     fn is_alive(&self, now: Duration) -> bool {
@@ -462,7 +462,7 @@ impl<'a> GroupView<'a> {
     fn has_lost_master(&self, row: &GroupState, slave: &MemberReport) -> bool {
         let master = self.sessions.members.get(&row.master);
         let heard_at = master.map_or(self.leads_since, |master| master.heard_at);
-        let is_silent = self.now.saturating_sub(heard_at) >= MEMBER_TIMEOUT;
+        let is_silent = self.now.saturating_sub(heard_at) >= row.election_timeout.duration();
         let is_closed = master.is_some_and(|master| master.connection.is_none());
         slave.seen_epoch == row.epoch
             && match slave.activity {
@@ -563,6 +563,7 @@ impl<'a> GroupView<'a> {
             epoch: 1 + epochs.fold(self.stored.map_or(0, |row| row.epoch), u64::max),
             master: winner.id,
             master_session: winner.session,
+            election_timeout: winner.election_timeout,
             in_sync,
             members,
             election: Election {
@@ -634,7 +635,8 @@ impl<'a> GroupView<'a> {
             ));
         };
         let is_unheard = !self.sessions.members.contains_key(&row.master);
-        let is_listening = self.now.saturating_sub(self.leads_since) < MEMBER_TIMEOUT;
+        let is_listening =
+            self.now.saturating_sub(self.leads_since) < row.election_timeout.duration();
         if self.master(row).is_some() || is_unheard && is_listening {
             return None;
         }

@@ -7,9 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use protocol::controller::MemberId;
-
-use crate::{MASTER_LEASE, MEMBER_TIMEOUT};
+use protocol::controller::{ElectionTimeout, MemberId};
 
 /// The master begins to wait for a slave that is at most this far behind. Under load no slave ever
 /// has the whole log.
@@ -63,6 +61,8 @@ pub struct ReplicationMarks {
 #[derive(Clone, Debug)]
 pub struct InSyncTracker {
     master: MemberId,
+    /// A slave leaves the in-sync set when it is this far behind.
+    election_timeout: ElectionTimeout,
     committed: BTreeSet<MemberId>,
     /// Counts as both committed and refused until the group's state has a new version.
     proposal: Option<BTreeSet<MemberId>>,
@@ -73,7 +73,12 @@ pub struct InSyncTracker {
 }
 
 impl InSyncTracker {
-    pub(crate) fn new(master: MemberId, in_sync: &BTreeSet<MemberId>, now: Duration) -> Self {
+    pub(crate) fn new(
+        master: MemberId,
+        in_sync: &BTreeSet<MemberId>,
+        election_timeout: ElectionTimeout,
+        now: Duration,
+    ) -> Self {
         let awaited = SlaveProgress {
             caught_up_at: Some(now),
             ..SlaveProgress::default()
@@ -81,6 +86,7 @@ impl InSyncTracker {
         let slaves = in_sync.iter().filter(|id| **id != master);
         Self {
             master,
+            election_timeout,
             committed: in_sync.clone(),
             proposal: None,
             slaves: slaves.map(|id| (*id, awaited)).collect(),
@@ -174,10 +180,11 @@ impl InSyncTracker {
     /// `hold_confirm` is called when the master was alone so far. It must keep what is appended
     /// from now on from being confirmed, and return the end of the log.
     pub fn review(&mut self, now: Duration, hold_confirm: impl FnOnce() -> u64) -> bool {
+        let max_lag = self.election_timeout.duration();
         let was_alone = self.awaited().next().is_none();
         for (id, slave) in &mut self.slaves {
             let lag = if slave.is_joining {
-                MEMBER_TIMEOUT
+                max_lag
             } else {
                 MAX_JOIN_LAG
             };
@@ -191,7 +198,7 @@ impl InSyncTracker {
         }
         let is_wanted = |id, slave: &SlaveProgress| {
             let is_member = self.committed.contains(id);
-            slave.is_within(MEMBER_TIMEOUT, now)
+            slave.is_within(max_lag, now)
                 && (is_member || slave.is_joining && slave.position >= self.confirm)
         };
         let wanted = self.slaves.iter().filter(|(id, s)| is_wanted(*id, s));
@@ -215,7 +222,7 @@ impl InSyncTracker {
                 0
             },
             has_enough,
-            lease_until: confirmed_at.map(|at| at + MASTER_LEASE),
+            lease_until: confirmed_at.map(|at| at + self.election_timeout.master_lease()),
         }
     }
 }
@@ -227,7 +234,8 @@ mod tests {
     #[test]
     fn a_joining_slave_is_awaited_at_once_and_proposed_when_it_has_all_that_was_confirmed() {
         let now = Duration::ZERO;
-        let mut tracker = InSyncTracker::new(1, &BTreeSet::from([1]), now);
+        let mut tracker =
+            InSyncTracker::new(1, &BTreeSet::from([1]), ElectionTimeout::default(), now);
         assert_eq!(tracker.marks(1).confirm, u64::MAX);
         let slave = tracker.connect(2, 100, 100, now);
         // The master has confirmed more on its own meanwhile.

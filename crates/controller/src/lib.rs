@@ -18,15 +18,6 @@ pub mod table;
 
 /// Interval of a member's heartbeats to the controller, and of a master's to its slaves.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// A member counts as lost after this much silence, and a slave leaves the in-sync set when it is
-/// this far behind.
-pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-/// An asynchronous master acknowledges without its slaves for this long after it has sent a
-/// heartbeat that was confirmed.
-pub const MASTER_LEASE: Duration = Duration::from_millis(1_500);
-/// The controller's leader answers heartbeats only while a majority has confirmed, within this
-/// time, that it leads. So a lease from it ends before its successor can elect another master.
-pub const LEADER_LEASE: Duration = MEMBER_TIMEOUT.saturating_sub(MASTER_LEASE);
 /// Limit of members in one group.
 pub const MAX_MEMBERS: usize = 16;
 /// Limit of groups of one controller.

@@ -5,16 +5,18 @@ use std::ops::Range;
 use std::time::Duration;
 
 use protocol::controller::{
-    GroupState, MemberActivity, MemberAddresses, MemberHeartbeatResponse, MemberId, MemberReport,
+    ElectionTimeout, GroupState, MemberActivity, MemberAddresses, MemberHeartbeatResponse,
+    MemberId, MemberReport,
 };
 use serde::{Deserialize, Serialize};
 
+use crate::MAX_MEMBERS;
 use crate::epochs::EpochList;
 use crate::in_sync::InSyncTracker;
-use crate::{MAX_MEMBERS, MEMBER_TIMEOUT};
 
-/// An elected member resigns if it has not begun its epoch after this time: its disk may hang.
-const BEGIN_EPOCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// An elected member resigns if it has not begun its epoch after this many election timeouts: its
+/// disk may hang.
+const BEGIN_EPOCH_TIMEOUTS: f64 = 2.5;
 
 /// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +61,8 @@ pub struct GroupMember {
 }
 
 impl GroupMember {
-    /// A member that starts. Of `identity`, the names, the id, the session and the addresses count.
+    /// A member that starts. Of `identity`, the names, the id, the session, the addresses and the
+    /// election timeout count.
     pub fn new(identity: MemberReport, stored: StoredMemberState, epochs: EpochList) -> Self {
         Self {
             report: identity,
@@ -99,6 +102,11 @@ impl GroupMember {
         self.state.as_ref()
     }
 
+    /// The election timeout of the group, or its own while it knows of no master.
+    pub fn election_timeout(&self) -> ElectionTimeout {
+        (self.state.as_ref()).map_or(self.report.election_timeout, |state| state.election_timeout)
+    }
+
     /// The member for which this master shall resign.
     pub fn successor(&self) -> Option<MemberId> {
         self.successor
@@ -119,11 +127,13 @@ impl GroupMember {
         now: Duration,
     ) -> MemberReport {
         use MemberActivity::{Following, Leading, MasterRefused, MasterSilent, Resigned, Waiting};
-        let is_late = now.saturating_sub(self.master_heard_at) >= BEGIN_EPOCH_TIMEOUT;
+        let silence = now.saturating_sub(self.master_heard_at);
+        let timeout = self.election_timeout().duration();
+        let is_late = silence >= timeout.mul_f64(BEGIN_EPOCH_TIMEOUTS);
         if is_late && self.report.activity == Leading && self.tracker.is_none() {
             self.report.activity = Resigned;
         }
-        let is_silent = now.saturating_sub(self.master_heard_at) >= MEMBER_TIMEOUT;
+        let is_silent = silence >= timeout;
         if is_silent && self.state.is_some() && matches!(self.report.activity, Waiting | Following)
         {
             self.report.activity = MasterSilent;
@@ -239,7 +249,12 @@ impl GroupMember {
         if let Some(state) = &self.state
             && self.assignment() == Assignment::Lead(epoch)
         {
-            self.tracker = Some(InSyncTracker::new(self.id(), &state.in_sync, now));
+            self.tracker = Some(InSyncTracker::new(
+                self.id(),
+                &state.in_sync,
+                state.election_timeout,
+                now,
+            ));
         }
     }
 

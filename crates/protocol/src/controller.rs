@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,42 @@ pub const ACCEPT_LOSS: &str = "acceptLoss";
 
 /// The id of a member in its group, from 1. It is also its `brokerId` while it is a slave.
 pub type MemberId = u64;
+
+/// `electionTimeoutMs`: how long a master or leader may be silent before another one is elected.
+/// In JSON it is a number of ms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ElectionTimeout(u32);
+
+impl Default for ElectionTimeout {
+    fn default() -> Self {
+        Self(2_000)
+    }
+}
+
+impl ElectionTimeout {
+    /// A timeout of this many ms.
+    pub const fn from_millis(ms: u32) -> Self {
+        Self(ms)
+    }
+
+    /// The timeout itself.
+    pub const fn duration(self) -> Duration {
+        Duration::from_millis(self.0 as u64)
+    }
+
+    /// The controller's leader answers heartbeats only while a majority has confirmed, within this
+    /// time, that it leads.
+    pub fn leader_lease(self) -> Duration {
+        self.duration() / 4
+    }
+
+    /// An asynchronous master acknowledges without its slaves for this long after it has sent a
+    /// heartbeat that was confirmed. A lease from a former leader of the controller thus ends
+    /// before the next leader can elect another master.
+    pub fn master_lease(self) -> Duration {
+        self.duration() - self.leader_lease()
+    }
+}
 
 /// The addresses of a member's main port, as `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +127,9 @@ pub struct GroupState {
     pub master: MemberId,
     /// The [`MemberReport::session`] that was elected. A restarted master needs a new epoch.
     pub master_session: u64,
+    /// That of the master. The controller and the slaves use it, too, so the master's lease is safe
+    /// while the members have different settings.
+    pub election_timeout: ElectionTimeout,
     /// The members for which the master waits, including itself. Only these are elected.
     pub in_sync: BTreeSet<MemberId>,
     /// All members.
@@ -134,6 +174,8 @@ pub struct MemberReport {
     pub addresses: MemberAddresses,
     /// How many members the group has, as far as this one knows.
     pub replicas: usize,
+    /// Its own setting, which counts for the group while it is master.
+    pub election_timeout: ElectionTimeout,
     /// `None` for a store that has not been a part of a group of ours.
     pub log_id: Option<u64>,
     /// The epoch at the end of its log; 0 if it has none.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft::eraftpb::Message;
 use raft::{RawNode, StateRole};
@@ -24,27 +25,26 @@ mod rejoin;
 mod transfer;
 mod votes;
 
-pub use eligibility::{LeaderIneligibility, STALL_TICKS};
+pub use eligibility::{LeaderIneligibility, stall_timeout};
 use entries::{StagedRaftEntries, watermark};
 pub use flow_control::MAX_INFLIGHT_CATCHING_UP;
 use messages::to_raft;
-use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS, TAKEOVER_TICKS};
+use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
 use votes::VoteTally;
 
 /// Milliseconds between two ticks.
 pub const TICK_MS: u64 = 20;
 /// Ticks between two heartbeats: 100 ms.
 pub const HEARTBEAT_TICKS: usize = 5;
-/// The shortest election time-out, in ticks: 2 s without a message from the leader. Each election
-/// time-out is drawn at random between this and twice this. It only matters when a leader is
-/// silent, because its machine lost its power or the network, or because it gets no CPU time. In
-/// the last case an election would only make things worse. A process that ends closes its
-/// connections, and [`RaftMember::peer_lost`] starts an election at once.
-pub const ELECTION_TICKS: usize = 100;
-/// The same while no leader is known: 500 ms.
+/// The shortest election time-out while no leader is known: 500 ms.
 pub const LEADERLESS_ELECTION_TICKS: usize = 25;
 /// The most messages with entries that are in flight to one follower.
 pub const MAX_INFLIGHT: usize = 128;
+
+/// The number of whole ticks in this time.
+pub const fn ticks_in(time: Duration) -> u64 {
+    time.as_millis() as u64 / TICK_MS
+}
 
 /// What a member needs at its start.
 #[derive(Clone, Debug)]
@@ -57,6 +57,13 @@ pub struct RaftSettings {
     /// The library's priorities are not used: with them a preferred member refuses a candidate with
     /// a better log, and if the preferred member cannot be elected, no member is.
     pub preferred: Option<u64>,
+    /// The shortest time without a message from the leader before a member campaigns; more than
+    /// [`LEADERLESS_ELECTION_TICKS`]. Each election time-out is drawn at random between this and
+    /// twice this. It only matters when a leader is silent, because its machine lost its power or
+    /// the network, or because it gets no CPU time. In the last case an election would only make
+    /// things worse. A process that ends closes its connections, and [`RaftMember::peer_lost`]
+    /// starts an election at once.
+    pub election_timeout: Duration,
     /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
     pub unclean: bool,
     /// The index up to which the metadata of topics and groups is applied. Later changes are
@@ -244,6 +251,7 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     gate: Arc<RaftProposalGate>,
     out: RaftOutput,
     preferred: Option<u64>,
+    election_timeout: Duration,
     /// Ticks since the start.
     ticks: u64,
     /// The commit index in the saved hard state.
@@ -359,7 +367,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         file.save(&hard)?;
         let config = raft::Config {
             id: settings.id,
-            election_tick: ELECTION_TICKS,
+            election_tick: ticks_in(settings.election_timeout) as usize,
             heartbeat_tick: HEARTBEAT_TICKS,
             applied: hard.commit,
             max_size_per_msg: MAX_MESSAGE_WEIGHT,
@@ -393,6 +401,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 ..RaftOutput::default()
             },
             preferred: settings.preferred,
+            election_timeout: settings.election_timeout,
             ticks: 0,
             saved_commit,
             unpersisted: VecDeque::new(),
@@ -634,9 +643,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
+    fn election_ticks(&self) -> u64 {
+        ticks_in(self.election_timeout)
+    }
+
     /// Whether a message of this member arrived within an election time-out.
     fn active(&self, id: u64) -> bool {
-        let since = self.ticks.saturating_sub(ELECTION_TICKS as u64);
+        let since = self.ticks.saturating_sub(self.election_ticks());
         self.heard.get(&id).is_some_and(|&at| at >= since)
     }
 
@@ -824,7 +837,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 let committed = self.raw.raft.raft_log.committed;
                 if self.leading.is_some() && committed == last && matched == last {
                     self.raw.transfer_leader(to);
-                    let until = self.ticks + TAKEOVER_TICKS;
+                    let until = self.ticks + self.takeover_ticks();
                     self.transfer = Some(LeaderTransferState::Asked { until });
                     self.advance(None)?;
                 } else if self.ticks >= until {

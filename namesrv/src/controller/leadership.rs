@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use controller::LEADER_LEASE;
 use controller::election::Controller;
 use controller::table::{GroupChange, GroupTable};
-use protocol::controller::GroupState;
+use protocol::controller::{ElectionTimeout, GroupState};
 
 /// Limit of the table as JSON, so that an entry fits into a frame. A group takes about 600 bytes.
 const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
@@ -28,6 +27,7 @@ pub(super) struct Leadership {
     /// The committed table.
     pub(super) table: GroupTable,
     since: Duration,
+    election_timeout: ElectionTimeout,
     /// Changes for the next entry, by group.
     staged: BTreeMap<String, GroupChange>,
     proposal: Option<TableProposal>,
@@ -45,13 +45,20 @@ fn row_bytes(row: &GroupState) -> usize {
 
 impl Leadership {
     /// `table` has all entries of earlier terms.
-    pub(super) fn new(term: u64, table: GroupTable, voters: usize, now: Duration) -> Self {
+    pub(super) fn new(
+        term: u64,
+        table: GroupTable,
+        voters: usize,
+        election_timeout: ElectionTimeout,
+        now: Duration,
+    ) -> Self {
         Self {
             term,
             controller: Controller::new(now),
             table_bytes: table.rows().map(row_bytes).sum(),
             table,
             since: now,
+            election_timeout,
             staged: BTreeMap::new(),
             proposal: None,
             followers_needed: voters / 2,
@@ -65,15 +72,27 @@ impl Leadership {
         *confirmed = sent_at.max(*confirmed);
     }
 
-    /// Whether no other leader can have been elected more than [`LEADER_LEASE`] ago.
+    /// Whether no other leader can have been elected more than a lease ago.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
-        let recent = (self.confirmed.values()).filter(|sent_at| now < **sent_at + LEADER_LEASE);
+        self.is_confirmed_within(self.election_timeout.leader_lease(), now)
+    }
+
+    /// Whether a response may extend the lease of this group's master. The next leader waits for
+    /// the group's election timeout, which may be shorter than that of the name servers.
+    pub(super) fn has_lease_for(&self, group: &str, now: Duration) -> bool {
+        let is_recent =
+            |row: &GroupState| self.is_confirmed_within(row.election_timeout.leader_lease(), now);
+        self.table.get(group).is_none_or(is_recent)
+    }
+
+    fn is_confirmed_within(&self, lease: Duration, now: Duration) -> bool {
+        let recent = (self.confirmed.values()).filter(|sent_at| now < **sent_at + lease);
         recent.count() >= self.followers_needed
     }
 
     /// Whether the leader has no lease, and is not just waiting for its first one.
     pub(super) fn is_cut_off(&self, now: Duration) -> bool {
-        !self.has_lease(now) && now >= self.since + LEADER_LEASE
+        !self.has_lease(now) && now >= self.since + self.election_timeout.leader_lease()
     }
 
     /// Whether the outcome of a change of this group is unknown.
@@ -139,6 +158,11 @@ mod tests {
         Duration::from_millis(count)
     }
 
+    fn leadership(voters: usize, timeout_ms: u32) -> Leadership {
+        let timeout = ElectionTimeout::from_millis(timeout_ms);
+        Leadership::new(1, GroupTable::default(), voters, timeout, ms(0))
+    }
+
     fn creation(group: &str, cluster: String) -> GroupChange {
         let state = GroupState {
             cluster,
@@ -148,6 +172,7 @@ mod tests {
             epoch: 1,
             master: 1,
             master_session: 1,
+            election_timeout: ElectionTimeout::default(),
             in_sync: BTreeSet::new(),
             members: BTreeMap::new(),
             election: Election {
@@ -165,19 +190,28 @@ mod tests {
 
     #[test]
     fn the_lease_counts_from_the_sending_of_heartbeats_that_a_majority_has_answered() {
-        let mut leader = Leadership::new(1, GroupTable::default(), 5, ms(0));
+        let mut leader = leadership(5, 2_000);
         leader.confirm(2, ms(300));
         assert!(!leader.has_lease(ms(300)) && !leader.is_cut_off(ms(300)));
         leader.confirm(3, ms(100));
         leader.confirm(3, ms(50));
-        assert!(leader.has_lease(ms(99) + LEADER_LEASE));
-        assert!(leader.is_cut_off(ms(100) + LEADER_LEASE));
-        assert!(Leadership::new(1, GroupTable::default(), 1, ms(0)).has_lease(ms(9_000)));
+        assert!(leader.has_lease(ms(599)));
+        assert!(leader.is_cut_off(ms(600)));
+        assert!(leadership(1, 2_000).has_lease(ms(9_000)));
+    }
+
+    #[test]
+    fn the_lease_for_a_group_follows_from_the_timeout_of_that_group() {
+        let mut leader = leadership(3, 40_000);
+        assert!(leader.table.apply(creation("a", String::new())));
+        leader.confirm(2, ms(100));
+        assert!(leader.has_lease_for("a", ms(599)) && !leader.has_lease_for("a", ms(600)));
+        assert!(leader.has_lease(ms(10_099)) && !leader.has_lease(ms(10_100)));
     }
 
     #[test]
     fn a_group_is_changing_until_its_entry_is_committed() {
-        let mut leader = Leadership::new(1, GroupTable::default(), 3, ms(0));
+        let mut leader = leadership(3, 2_000);
         assert!(leader.propose(5, false).is_none());
         leader.stage(creation("a", String::new())).unwrap();
         assert!(leader.is_changing("a") && !leader.is_changing("b"));
@@ -193,7 +227,7 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded() {
-        let mut leader = Leadership::new(1, GroupTable::default(), 3, ms(0));
+        let mut leader = leadership(3, 2_000);
         let half = || "x".repeat(MAX_TABLE_BYTES / 2);
         leader.stage(creation("a", half())).unwrap();
         assert_eq!(leader.stage(creation("b", half())), Err(TableFull));

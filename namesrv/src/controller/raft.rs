@@ -10,6 +10,7 @@ use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
 use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
     LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError, RaftRole, RaftSettings, TICK_MS,
+    ticks_in,
 };
 use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 use bytes::Bytes;
@@ -24,9 +25,9 @@ use super::state::{SharedControllerState, wall_clock_ms};
 use super::transport::{self, RaftEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// A leader that is silent for this many ticks counts as lost: 800 ms. That is less than in a
-/// dledger group, because a needless election here interrupts no client.
-const LEADER_SILENCE_TICKS: u64 = 40;
+/// A leader that is silent for this share of the election timeout counts as lost. That is less than
+/// in a dledger group, because a needless election here interrupts no client.
+const LEADER_SILENCE: f64 = 0.4;
 /// Each election adds an empty entry. Beyond this many entries the leader writes the table again,
 /// so that the log can be compacted.
 const MAX_LOG_ENTRIES: usize = 32;
@@ -77,6 +78,7 @@ impl RaftThread {
             // Addresses always come from the configuration.
             conf: Membership::of_voters(settings.peers.keys().map(|id| (*id, String::new()))),
             preferred: None,
+            election_timeout: settings.election_timeout.duration(),
             unclean: false,
             tables: log.last_index(),
             now_ms: wall_clock_ms().unsigned_abs(),
@@ -153,9 +155,14 @@ impl RaftThread {
 
     fn tick(&mut self) -> Result<(), RaftMemberError> {
         self.silent_ticks += 1;
+        let silence = self
+            .settings
+            .election_timeout
+            .duration()
+            .mul_f64(LEADER_SILENCE);
         let leader = self.member.role().leader;
         if let Some(leader) = leader.filter(|leader| *leader != self.settings.id)
-            && self.silent_ticks >= LEADER_SILENCE_TICKS
+            && self.silent_ticks >= ticks_in(silence)
         {
             self.member.peer_lost(leader);
         }
@@ -216,7 +223,8 @@ impl RaftThread {
         if begins {
             // The member is `Leading` only when the entries of earlier terms are committed.
             let (table, voters) = (self.member.log().last_table()?, self.settings.peers.len());
-            state.leadership = Some(Leadership::new(role.term, table, voters, self.shared.now()));
+            let (timeout, now) = (self.settings.election_timeout, self.shared.now());
+            state.leadership = Some(Leadership::new(role.term, table, voters, timeout, now));
         }
         let changed = (state.leadership.as_mut()).map_or_else(Vec::new, |own| own.commit(applied));
         for (old, row) in &changed {

@@ -41,8 +41,6 @@ const READS: [i32; 4] = [
 /// The changes that an administrator asks for.
 const CHANGES: [i32; 2] = [request::CONTROLLER_ELECT_MASTER, request::CLEAN_BROKER_DATA];
 
-/// Limit of a request's wait for the leader's lease and for a commit.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit of the wait for a switchover. The controller drops one that has not begun by then.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits of the wait for the leader's response to a forwarded request.
@@ -381,7 +379,9 @@ impl ControllerRequestProcessor {
                 let own = state.leadership.as_mut().filter(|own| own.term == term)?;
                 let now = self.shared.now();
                 if own.has_lease(now)
-                    && !group.is_some_and(|group| own.is_changing(group))
+                    && group.is_none_or(|group| {
+                        own.has_lease_for(group, now) && !own.is_changing(group)
+                    })
                     && let Some(result) = step(own, now)
                 {
                     return Some(result);
@@ -391,14 +391,15 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Calls `step` once, as [`Self::when_settled`].
+    /// Calls `step` once, as [`Self::when_settled`]. It waits for an election timeout at most.
     async fn once_settled<T>(
         &self,
         scope: (u64, Option<&str>),
         mut step: impl FnMut(&mut Leadership, Duration) -> Result<T>,
     ) -> Result<T> {
         let once = |own: &mut Leadership, now| Some(step(own, now));
-        let result = self.when_settled(scope, COMMIT_TIMEOUT, once).await;
+        let limit = self.settings.election_timeout.duration();
+        let result = self.when_settled(scope, limit, once).await;
         result.ok_or(NotLeader)?
     }
 

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use broker_raft::entry::{MAX_ADDRESS, MAX_MEMBERS};
-use config::key::Redacted;
+use config::key::{MAX_ELECTION_TIMEOUT_MS, MIN_ELECTION_TIMEOUT_MS, Redacted};
 use config::namesrv::NamesrvConfig;
+use protocol::controller::ElectionTimeout;
 use remoting::Credentials;
 
 /// A key of the controller that cannot be used.
@@ -33,6 +34,7 @@ pub(crate) struct ControllerSettings {
     /// The Raft id of this name server.
     pub(super) id: u64,
     pub(crate) port: u16,
+    pub(super) election_timeout: ElectionTimeout,
     /// Each id has its own, because Apache's examples run three name servers with one path.
     pub(super) directory: PathBuf,
     /// Who may send heartbeats and changes; empty: everybody. The first one signs Raft messages.
@@ -57,6 +59,15 @@ impl ControllerSettings {
                 reason: format!("expected an id of controllerDLegerPeers, found `{own}`"),
             });
         };
+        let range = MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS;
+        let election_timeout = u32::try_from(config.election_timeout_ms).ok();
+        let Some(election_timeout) = election_timeout.filter(|ms| range.contains(&i64::from(*ms)))
+        else {
+            return Err(InvalidControllerKey {
+                key: "electionTimeoutMs",
+                reason: format!("expected {} to {}", range.start(), range.end()),
+            });
+        };
         let store = match config.controller_store_path.as_str() {
             "" => config.kv_config_path.with_file_name("controller"),
             path => PathBuf::from(path),
@@ -77,6 +88,7 @@ impl ControllerSettings {
             peers: (1..).zip(peers).collect(),
             id,
             port,
+            election_timeout: ElectionTimeout::from_millis(election_timeout),
             directory: store.join(own),
             accounts: first.into_iter().chain(other).collect(),
         }))

@@ -321,7 +321,7 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
     })
     .await;
     // The new leader has listened for the old master first.
-    assert!(frozen.elapsed() >= ::controller::MEMBER_TIMEOUT);
+    assert!(frozen.elapsed() >= row.election_timeout.duration());
 
     let thawing = async { drop(thaw) };
     let (answer, ()) = tokio::join!(master.send(&controller.peers[old].address), thawing);

@@ -7,10 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// A process that has not run for this long finds requests in its sockets that stock producers have
-/// given up, and repeated elsewhere.
-const FREEZE: Duration = Duration::from_secs(3);
-/// Time in which it has read them.
+/// Time in which a process that was frozen has read the requests that waited in its sockets.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
 /// Forwarded requests of all clients.
@@ -26,7 +23,8 @@ pub struct ForwardingState {
 #[derive(Debug, Default)]
 struct ForwardingTimes {
     last_request: Option<Instant>,
-    last_tick: Option<Instant>,
+    /// Without a tick before this time, the process was frozen.
+    tick_deadline: Option<Instant>,
     woke_up: Option<Instant>,
 }
 
@@ -56,11 +54,12 @@ impl ForwardingState {
         self.unanswered() == 0 && last.is_none_or(|last| now >= last + time)
     }
 
-    /// Notes that the process runs. Call it at least once a second.
-    pub fn tick(&self, now: Instant) {
+    /// Notes that the process runs. It counts as frozen if the next call comes after
+    /// `freeze_timeout`.
+    pub fn tick(&self, now: Instant, freeze_timeout: Duration) {
         let mut times = self.times.lock();
-        let last = times.last_tick.replace(now);
-        if last.is_some_and(|last| now > last + FREEZE) {
+        let deadline = times.tick_deadline.replace(now + freeze_timeout);
+        if deadline.is_some_and(|deadline| now > deadline) {
             times.woke_up = Some(now);
         }
     }
@@ -68,7 +67,7 @@ impl ForwardingState {
     /// Whether a request that is read now may have waited through a freeze of this process.
     pub fn was_frozen(&self, now: Instant) -> bool {
         let times = self.times.lock();
-        times.last_tick.is_some_and(|last| now > last + FREEZE)
+        times.tick_deadline.is_some_and(|deadline| now > deadline)
             || times.woke_up.is_some_and(|at| now < at + BACKLOG_TIME)
     }
 
@@ -107,11 +106,11 @@ mod tests {
         let (state, start) = (ForwardingState::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         assert!(!state.was_frozen(at(60_000)), "nothing ticks");
-        state.tick(at(0));
-        state.tick(at(2_000));
+        state.tick(at(0), Duration::from_secs(3));
+        state.tick(at(2_000), Duration::from_secs(3));
         assert!(!state.was_frozen(at(2_500)));
         assert!(state.was_frozen(at(60_000)));
-        state.tick(at(60_000));
+        state.tick(at(60_000), Duration::from_secs(3));
         assert!(state.was_frozen(at(60_900)));
         assert!(!state.was_frozen(at(61_000)));
     }

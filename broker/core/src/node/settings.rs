@@ -14,6 +14,7 @@ use config::broker::{
 };
 use config::key::{REDACTED, Redacted};
 use protocol::body::UserInfo;
+use protocol::controller::ElectionTimeout;
 use remoting::http::ReadinessProbe;
 use remoting::proxy_protocol::TrustedProxies;
 use remoting::tls::{self, TlsContext};
@@ -118,6 +119,9 @@ impl BrokerSettings {
             delete_when,
             shutdown_drain: Duration::from_millis(
                 u64::try_from(config.shutdown_drain_ms).unwrap_or(0),
+            ),
+            election_timeout: ElectionTimeout::from_millis(
+                config.election_timeout_ms.unsigned_abs(),
             ),
             memory_limit: memory::cgroup::memory_limit(),
             config_hash: String::new(),
@@ -506,6 +510,8 @@ pub struct BrokerSettings {
     pub delete_when: Vec<u8>,
     /// How long pulls are served after the broker has unregistered.
     pub shutdown_drain: Duration,
+    /// `electionTimeoutMs`.
+    pub election_timeout: ElectionTimeout,
     /// The memory limit of the process in bytes, if it has one.
     pub memory_limit: Option<u64>,
     /// Hash of the file with which the process started; empty without a file.

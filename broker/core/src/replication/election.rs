@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole};
-use controller::MEMBER_TIMEOUT;
 use controller::member::GroupMember;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -62,8 +61,9 @@ impl ElectionState {
 
     /// Why the controller has not answered recently; `None` if it has.
     pub fn controller_error(&self, now: Duration) -> Option<String> {
+        let timeout = self.member().election_timeout().duration();
         let contact = self.contact.lock();
-        let is_recent = |at| now.saturating_sub(at) < MEMBER_TIMEOUT;
+        let is_recent = |at| now.saturating_sub(at) < timeout;
         let error = contact.error.as_deref().unwrap_or("no response yet");
         (!contact.answered_at.is_some_and(is_recent))
             .then(|| format!("the controller does not answer: {error}"))

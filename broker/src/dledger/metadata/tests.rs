@@ -263,7 +263,7 @@ fn tables_of_a_leader(dir: &Path, takes: u64) -> Arc<ReplicatedMetadata> {
         groups: dir.join("groups.json"),
         users: dir.join("users.json"),
     };
-    ReplicatedMetadata::new(store, files, None)
+    ReplicatedMetadata::new(store, files, None, Duration::from_secs(2))
 }
 
 #[test]

@@ -12,8 +12,6 @@ use tokio::time::timeout;
 use super::Failover;
 use crate::log_health::{CommitLogCapacityMonitor, CommitLogHealthSample};
 
-/// Limit for one name server's response, which may wait for a commit.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shorter outages are not logged: the name servers elect their leader in less.
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 
@@ -21,9 +19,7 @@ const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 pub(super) async fn run(failover: &Failover) {
     let broker = &failover.broker;
     let (store, clock) = (&broker.store, &broker.node.clock);
-    let thorough = broker.node.settings.raw.flush_commit_log_thorough_interval;
-    let flush_due_after = Duration::from_millis(u64::try_from(thorough).unwrap_or(0));
-    let mut health = CommitLogCapacityMonitor::new(flush_due_after, Instant::now());
+    let mut health = CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now());
     let (mut leader, mut outage) = (0, LogThrottle::default());
     let mut answered_at = clock.monotonic();
     loop {
@@ -66,12 +62,14 @@ async fn send(
     report: &MemberReport,
 ) -> Result<MemberHeartbeatResponse, String> {
     let (addresses, client) = (&failover.controllers, &failover.client);
+    // A response may wait for a commit. The rest of the time is for another name server.
+    let limit = failover.broker.node.settings.election_timeout.duration() / 2;
     let mut reason = "the name servers have no leader: a majority of them must run".to_owned();
     for _ in addresses {
         let address = &addresses[*leader];
         let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
         let request = request.json_body(report);
-        match client.invoke(address, request, RESPONSE_TIMEOUT).await {
+        match client.invoke(address, request, limit).await {
             Ok(response) if response.is_success() => {
                 return serde_json::from_slice(&response.body)
                     .map_err(|error| format!("cannot read the response of {address}: {error}"));

@@ -67,6 +67,7 @@ impl Failover {
                 saved => saved,
             },
             session: new_session(),
+            election_timeout: node.settings.election_timeout,
             addresses: MemberAddresses {
                 for_clients: node.address(),
                 for_brokers: node.address_for_brokers(),

@@ -1,12 +1,11 @@
 //! Whether a member may lead now. It must not while its log is full, while its disk hangs, or when
 //! it is about to stop.
 
-use super::{RaftMember, RaftMemberError};
+use std::time::Duration;
+
+use super::{RaftMember, RaftMemberError, ticks_in};
 use crate::entry::{HardStateStore, RaftEntryLog};
 
-/// After this many ticks without progress a disk counts as hanging: 3 s. A slow disk finishes one
-/// round of writes sooner.
-pub const STALL_TICKS: u64 = 150;
 /// A log must have had room for this many ticks before its member may lead again: 2 s.
 const FREE_SPACE_TICKS: u64 = 100;
 /// A member whose log is full waits this many ticks beyond its election time-out, so that a member
@@ -14,8 +13,12 @@ const FREE_SPACE_TICKS: u64 = 100;
 /// sends, one of them leads all the same, so that consumers can read. A member that could not
 /// persist its whole log does not campaign.
 const DISK_FULL_DELAY_TICKS: usize = 150;
-/// A leader that must not lead and found no successor steps down after this many ticks: 2 s.
-const STEP_DOWN_TICKS: u64 = 100;
+
+/// After this time without progress a disk counts as hanging: 3 s by default. A slow disk finishes
+/// one round of writes sooner.
+pub fn stall_timeout(election_timeout: Duration) -> Duration {
+    election_timeout * 3 / 2
+}
 
 /// Why a member must not lead now, whatever its log holds. It reports this to the others with every
 /// message.
@@ -27,7 +30,7 @@ pub enum LeaderIneligibility {
     /// The log refused entries a short time ago, mostly because the disk is full.
     #[error("its log has no room")]
     NoRoom,
-    /// There are entries to persist, and none was persisted for [`STALL_TICKS`].
+    /// There are entries to persist, and none was persisted for [`stall_timeout`].
     #[error("its disk does not answer")]
     Stalled,
 }
@@ -55,7 +58,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             Some(LeaderIneligibility::Retired)
         } else if self.ticks < self.room_at {
             Some(LeaderIneligibility::NoRoom)
-        } else if self.ticks >= self.progress.1 + STALL_TICKS {
+        } else if self.ticks >= self.progress.1 + ticks_in(stall_timeout(self.election_timeout)) {
             Some(LeaderIneligibility::Stalled)
         } else {
             None
@@ -100,8 +103,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
     }
 
-    /// Lets a leader step down that must not lead and could not transfer the leadership, if enough
-    /// other members can elect one of themselves.
+    /// Lets a leader step down that must not lead and could not transfer the leadership within an
+    /// election time-out, if enough other members can elect one of themselves.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
         let Some((_, since)) = self.leading.zip(self.unfit_at) else {
             return Ok(());
@@ -110,7 +113,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let able = voters
             .iter()
             .filter(|&&id| id != self.id && self.may_lead(id));
-        if able.count() < raft::majority(voters.len()) || self.ticks < since + STEP_DOWN_TICKS {
+        if able.count() < raft::majority(voters.len()) || self.ticks < since + self.election_ticks()
+        {
             return Ok(());
         }
         let term = self.raw.raft.term;

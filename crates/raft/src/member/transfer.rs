@@ -4,12 +4,6 @@ use super::{MAX_LAG_ENTRIES, RaftMember, RaftRequestError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
-/// The successor must have all entries within this many ticks: 500 ms, because the group takes no
-/// sends meanwhile.
-const DRAIN_TICKS: u64 = 25;
-/// Ticks for which the gate stays closed after the successor was asked: 1 s. The request cannot be
-/// taken back, so a late successor leaves the outcome of all later sends unknown.
-pub(super) const TAKEOVER_TICKS: u64 = 50;
 /// Ticks until the leadership is offered to the preferred member: after an election (1 s), after
 /// the member was not ready (140 ms), and after it did not take over (10 s).
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
@@ -26,8 +20,9 @@ pub(super) enum LeaderTransferState {
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
-    /// the other member to take over. The wait is given up after 500 ms, the takeover after 1 s.
-    /// [`RaftOutput::role`](super::RaftOutput::role) reports that it is complete.
+    /// the other member to take over. The wait is given up after a quarter of the election
+    /// time-out, the takeover after half of it. [`RaftOutput::role`](super::RaftOutput::role)
+    /// reports that it is complete.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
             return Err(RaftRequestError::NotLeader);
@@ -53,9 +48,20 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.gate.close(RaftProposalRejection::Paused);
         self.transfer = Some(LeaderTransferState::Draining {
             to,
-            until: self.ticks + DRAIN_TICKS,
+            until: self.ticks + self.drain_ticks(),
         });
         Ok(())
+    }
+
+    /// The successor must have all entries within this time, in which the group takes no sends.
+    fn drain_ticks(&self) -> u64 {
+        self.election_ticks() / 4
+    }
+
+    /// The gate stays closed for this long after the successor was asked. The request cannot be
+    /// taken back, so a late successor leaves the outcome of all later sends unknown.
+    pub(super) fn takeover_ticks(&self) -> u64 {
+        self.election_ticks() / 2
     }
 
     /// The member that should take over if there is no other reason to choose: the one with the

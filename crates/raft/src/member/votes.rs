@@ -6,7 +6,7 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 
 use super::messages::to_raft;
-use super::{ELECTION_TICKS, LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
+use super::{LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 
@@ -31,12 +31,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// unless it gets another message of it.
     pub fn peer_lost(&mut self, id: u64) {
         let jitter = 1 + self.random() % LOST_TICKS;
+        let election_ticks = self.election_ticks() as usize;
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader {
             self.raw.report_unreachable(id);
-        } else if raft.leader_id == id && raft.election_elapsed < ELECTION_TICKS {
-            raft.election_elapsed = ELECTION_TICKS;
-            self.draw = ELECTION_TICKS + jitter as usize;
+        } else if raft.leader_id == id && raft.election_elapsed < election_ticks {
+            raft.election_elapsed = election_ticks;
+            self.draw = election_ticks + jitter as usize;
             raft.set_randomized_election_timeout(self.draw);
         }
     }
@@ -47,6 +48,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// The library has one shortest time-out. While no leader is known, most of it counts as
     /// elapsed.
     pub(super) fn randomize_election_timeout(&mut self, fired: bool) {
+        let election_ticks = self.election_ticks() as usize;
         let raft = &self.raw.raft;
         let now = (raft.term, raft.state, raft.leader_id);
         if fired || now != self.drawn_for {
@@ -55,11 +57,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             let spread = if seeks {
                 LEADERLESS_ELECTION_TICKS
             } else {
-                ELECTION_TICKS
+                election_ticks
             };
-            self.draw = ELECTION_TICKS + (self.random() % spread as u64) as usize;
+            self.draw = election_ticks + (self.random() % spread as u64) as usize;
             if seeks {
-                self.raw.raft.election_elapsed = ELECTION_TICKS - LEADERLESS_ELECTION_TICKS;
+                self.raw.raft.election_elapsed = election_ticks - LEADERLESS_ELECTION_TICKS;
             }
         }
         self.raw.raft.set_randomized_election_timeout(self.draw);
