@@ -28,13 +28,14 @@ pub(super) struct VoteTally {
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Reports that the connection to a member broke. If that member led, this one campaigns soon
-    /// unless it gets another message of it.
+    /// unless it gets another message of it. A leader offers it no leadership until then.
     pub fn peer_lost(&mut self, id: u64) {
         let jitter = 1 + self.random() % LOST_TICKS;
         let election_ticks = self.election_ticks() as usize;
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader {
             self.raw.report_unreachable(id);
+            self.heard.remove(&id);
         } else if raft.leader_id == id && raft.election_elapsed < election_ticks {
             raft.election_elapsed = election_ticks;
             self.draw = election_ticks + jitter as usize;
