@@ -117,21 +117,3 @@ jobs:
       env:
         E2E_KUBECONFIG: ${{ github.workspace }}/kubeconfig
         E2E_LOAD: kind load image-archive
-
-  # All scenarios, on the cluster that run.sh starts. That cluster has not been tested with only
-  # cgroup v2, which these machines have, so a failure here does not fail the workflow.
-  e2e-own:
-    runs-on: ubuntu-24.04
-    continue-on-error: true
-    steps:
-    - uses: actions/checkout@v4
-    - uses: actions/setup-java@v4
-      with: {distribution: temurin, java-version: "17", cache: maven}
-    - uses: actions/setup-go@v5
-      with: {go-version: stable, cache: false}
-    - uses: Swatinem/rust-cache@v2
-      with: {key: static}
-    - uses: mamba-org/setup-micromamba@v2
-    - run: sudo -E env "PATH=$PATH" ROCKETCLUSTER_CACHE="$HOME/.cache/rocketcluster" ./test.sh e2e
-    - if: always()
-      run: sudo chown -R "$USER" ~/.cache target
