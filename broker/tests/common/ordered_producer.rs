@@ -16,8 +16,6 @@ use crate::common::load::{message, read_all};
 
 /// Sends that are on their way at the same time.
 const WINDOW: usize = 8;
-/// After a pause this long, a member may have stopped holding requests. That takes a busy machine.
-pub(crate) const LONG_PAUSE: Duration = Duration::from_millis(900);
 
 pub(crate) fn numbered(number: usize) -> RemotingCommand {
     message(&number.to_string()).with_ext("queueId", "0")
@@ -27,7 +25,7 @@ pub(crate) fn numbered(number: usize) -> RemotingCommand {
 pub(crate) struct OrderedProducer {
     count: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
-    task: JoinHandle<Vec<usize>>,
+    task: JoinHandle<()>,
 }
 
 impl OrderedProducer {
@@ -51,27 +49,25 @@ impl OrderedProducer {
         .await;
     }
 
-    /// Stops, and checks that this master has the acknowledged messages once and in their order.
+    /// Stops, and checks that this master has each message once and in its order, from number 0 on.
     pub(crate) async fn check(self, master: &str) {
         self.stop.store(true, Ordering::Relaxed);
-        let acknowledged = self.task.await.unwrap();
+        self.task.await.unwrap();
+        let sent = Vec::from_iter(0..=self.count.load(Ordering::Relaxed));
         eventually("the last message", async || {
             let found = read_all(master).await;
             let stored: Vec<usize> = found.values().map(|body| body.parse().unwrap()).collect();
-            assert!(stored.is_sorted_by(|a, b| a < b), "{stored:?}");
-            let is_stored = |number: &usize| stored.binary_search(number).is_ok();
-            acknowledged.iter().all(is_stored)
+            assert!(sent.starts_with(&stored), "{stored:?}");
+            stored.len() == sent.len()
         })
         .await;
     }
 }
 
-/// Returns the acknowledged numbers.
-async fn produce(address: String, count: Arc<AtomicUsize>, stop: Arc<AtomicBool>) -> Vec<usize> {
+async fn produce(address: String, count: Arc<AtomicUsize>, stop: Arc<AtomicBool>) {
     let client = RemotingClient::default();
     let connection = client.connection(&address).await.unwrap();
-    let (mut open, mut acknowledged) = (VecDeque::new(), Vec::new());
-    let (mut last, mut has_paused) = (Instant::now(), false);
+    let mut open = VecDeque::new();
     for number in 1.. {
         if !stop.load(Ordering::Relaxed) {
             // It is sent when it is first polled.
@@ -87,12 +83,8 @@ async fn produce(address: String, count: Arc<AtomicUsize>, stop: Arc<AtomicBool>
         };
         response.as_mut().await;
         let response = response.as_mut().take_output().unwrap();
-        has_paused |= std::mem::replace(&mut last, Instant::now()).elapsed() > LONG_PAUSE;
-        match response {
-            Ok(response) if response.is_success() => acknowledged.push(number),
-            failed => assert!(has_paused, "message {number}: {failed:?}"),
-        }
+        let is_acknowledged = response.as_ref().is_ok_and(RemotingCommand::is_success);
+        assert!(is_acknowledged, "message {number}: {response:?}");
         count.fetch_add(1, Ordering::Relaxed);
     }
-    acknowledged
 }

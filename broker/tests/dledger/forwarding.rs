@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::{RecordingClient, TIMEOUT, eventually, json_body, pull_request, request};
-use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::RemotingClient;
 use rustix::process::Signal;
 
 use crate::common::load::{TOPIC, message, place};
 use crate::group::DLedgerCluster;
-use crate::ordered_producer::{LONG_PAUSE, OrderedProducer, numbered};
+use crate::ordered_producer::{OrderedProducer, numbered};
 use crate::transactions::{commit, half_message};
 
 async fn group(dir: &tempfile::TempDir, more: &str) -> (DLedgerCluster, usize) {
@@ -60,19 +59,16 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
     let producer = OrderedProducer::start(&cluster.nodes[first].address);
     let stop = Arc::new(AtomicBool::new(false));
     let (admin, stopped) = (cluster.admin.clone(), Arc::clone(&stop));
-    let changed = Arc::new(Mutex::new(Instant::now()));
-    let last_change = Arc::clone(&changed);
     let router = tokio::spawn(async move {
         while !stopped.load(Ordering::Relaxed) {
             let route = admin.topic_route(TOPIC).await.unwrap().unwrap();
             let has_master = route.broker_datas[0].broker_addrs.contains_key(&0);
-            assert!(has_master || last_change.lock().elapsed() > LONG_PAUSE);
+            assert!(has_master, "{route:?}");
         }
     });
     // Away from the producer's member, between two others, and back.
     for next in [first + 1, first + 2, first].map(|at| at % 3) {
         producer.go_on(Duration::ZERO).await;
-        *changed.lock() = Instant::now();
         eventually("the transfer", async || {
             let leader = cluster.leader(|_| true).await;
             let (from, to) = (&cluster.nodes[leader].address, &cluster.nodes[next].name);
@@ -86,7 +82,6 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
         cluster.known_as_master(next).await;
     }
     producer.go_on(Duration::ZERO).await;
-    *changed.lock() = Instant::now();
     cluster.nodes[first].signal(Signal::TERM);
     let name = cluster.nodes[first].name.clone();
     let last = cluster.leader(|s| s.self_id != name).await;

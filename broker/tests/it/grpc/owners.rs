@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use broker::Broker;
-use harness::{TIMEOUT, name_server_config};
+use harness::name_server_config;
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::placement::queue_of_key;
 use tempfile::TempDir;
@@ -83,7 +83,7 @@ impl BrokerGroups {
 
     fn admin(&self) -> AdminClient {
         let address = self.name_server.address().to_string();
-        AdminClient::new(RemotingClient::default(), address).with_timeout(TIMEOUT)
+        harness::admin_client(address)
     }
 
     async fn command(&self, name: &str, request: RemotingCommand) {
@@ -123,36 +123,35 @@ impl BrokerGroups {
         lengths
     }
 
-    /// Sends a message of each key to one broker. Returns its queue, or the code of its refusal.
-    async fn places(&self, through: &str) -> Vec<Result<QueuePlace, i32>> {
-        let mut places = Vec::new();
-        for key in keys() {
-            let before = self.lengths();
-            let sent = self.brokers[through].1.send(TOPIC, "m", of_group(&key));
-            let (sent, mut grown) = (sent.await, self.lengths());
-            grown.retain(|place, length| before[place] != *length);
-            places.push(match sent.status.unwrap().code {
-                code::OK => {
-                    let (place, length) = grown.pop_first().unwrap();
-                    assert_eq!(sent.offset, length - 1);
-                    Ok(place)
-                }
-                refusal => Err(refusal),
-            });
-            assert_eq!(grown, BTreeMap::new());
-        }
-        places
+    /// Sends a message of this key to one broker. Returns its queue, or the code of its refusal.
+    async fn place(&self, through: &str, key: &str) -> Result<QueuePlace, i32> {
+        let before = self.lengths();
+        let sent = self.brokers[through].1.send(TOPIC, "m", of_group(key));
+        let (sent, mut grown) = (sent.await, self.lengths());
+        grown.retain(|place, length| before[place] != *length);
+        let place = match sent.status.unwrap().code {
+            code::OK => {
+                let (place, length) = grown.pop_first().unwrap();
+                assert_eq!(sent.offset, length - 1);
+                Ok(place)
+            }
+            refusal => Err(refusal),
+        };
+        assert_eq!(grown, BTreeMap::new());
+        place
     }
 
-    /// On a busy machine, a request between the brokers can time out.
-    async fn until_placed(&self, through: &str, expected: &[Result<QueuePlace, i32>]) {
-        eventually("the expected queues", async || {
-            let found = self.places(through).await;
-            (found == expected)
-                .then_some(())
-                .ok_or_else(|| format!("{found:?}"))
-        })
-        .await;
+    /// Checks the first message of each key that is stored. A send is repeated only while it is
+    /// refused because the brokers have not reached each other.
+    async fn assert_placed(&self, through: &str, expected: &[Result<QueuePlace, i32>]) {
+        for (key, expected) in keys().zip(expected) {
+            let found = eventually("the owner", async || {
+                let found = self.place(through, &key).await;
+                (found == *expected || found != Err(code::HA_NOT_AVAILABLE)).then_some(found)
+            })
+            .await;
+            assert_eq!(found, *expected, "{key} through {through}");
+        }
     }
 
     /// Waits until a broker has heard of a change on another one.
@@ -198,8 +197,8 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     groups.update_topic("b", 5, FIFO).await;
     groups.update_topic("a", 3, FIFO).await;
     let expected = spread(&[("a", 3), ("b", 5)]);
-    groups.until_placed("b", &expected).await;
-    groups.until_placed("a", &expected).await;
+    groups.assert_placed("b", &expected).await;
+    groups.assert_placed("a", &expected).await;
 
     // One call with messages for both groups.
     let message = |key: String| Message {
@@ -228,10 +227,10 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     let update = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
     groups.command("b", update.with_body(account)).await;
     groups
-        .until_placed("a", &failing(&expected, "b", code::FORBIDDEN))
+        .assert_placed("a", &failing(&expected, "b", code::FORBIDDEN))
         .await;
     groups
-        .until_placed("b", &[Err(code::FORBIDDEN); KEYS])
+        .assert_placed("b", &[Err(code::FORBIDDEN); KEYS])
         .await;
     groups.stop().await;
 }
@@ -264,9 +263,9 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     let mut groups = groups.restart_name_server().await;
     groups.start_broker("b").await;
     let refused = failing(&expected, "a", code::HA_NOT_AVAILABLE);
-    groups.until_placed("b", &refused).await;
+    groups.assert_placed("b", &refused).await;
     groups.start_broker("a").await;
-    groups.until_placed("b", &expected).await;
+    groups.assert_placed("b", &expected).await;
 
     // A group that has never met the absent one hears of it from the others.
     groups.stop_broker("a").await;
@@ -279,7 +278,7 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     groups.until_listed("b", "a", 0).await;
     groups.until_listed("b", "c", 2).await;
     groups
-        .until_placed("b", &spread(&[("b", 7), ("c", 2)]))
+        .assert_placed("b", &spread(&[("b", 7), ("c", 2)]))
         .await;
     groups.stop().await;
 }
@@ -289,14 +288,14 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
     let mut groups = BrokerGroups::start(&["a"]).await;
     let copied = format!("{FIFO},+order.queues=x:4:1;y:4:1,+order.writer=x");
     groups.update_topic("a", 4, &copied).await;
-    groups.until_placed("a", &spread(&[("a", 4)])).await;
+    groups.assert_placed("a", &spread(&[("a", 4)])).await;
 
     // Without `brokerName`, a new container has another name.
     groups.stop_broker("a").await;
     let directory = groups.directory.path();
     std::fs::rename(directory.join("a"), directory.join("b")).unwrap();
     groups.start_broker("b").await;
-    groups.until_placed("b", &spread(&[("b", 4)])).await;
+    groups.assert_placed("b", &spread(&[("b", 4)])).await;
     groups.stop().await;
 }
 
@@ -310,13 +309,13 @@ async fn keys_follow_the_settings_of_the_groups() {
         groups.update_topic(name, 2, "-order.placement").await;
         groups.update_topic(name, 4, FIFO).await;
     }
-    groups.until_placed("a", &spread(&[("a", 4)])).await;
-    groups.until_placed("b", &spread(&[("b", 4)])).await;
+    groups.assert_placed("a", &spread(&[("a", 4)])).await;
+    groups.assert_placed("b", &spread(&[("b", 4)])).await;
     for name in ["a", "b"] {
         (groups.update_topic(name, 4, "+order.placement=cluster")).await;
     }
     groups
-        .until_placed("a", &spread(&[("a", 4), ("b", 4)]))
+        .assert_placed("a", &spread(&[("a", 4), ("b", 4)]))
         .await;
 
     // Upstream's way to prepare a restart is no setting.
@@ -326,23 +325,23 @@ async fn keys_follow_the_settings_of_the_groups() {
     admin.call(&name_server, wipe).await.unwrap();
     groups.update_topic("a", 6, "").await;
     let both = spread(&[("a", 6), ("b", 4)]);
-    groups.until_placed("a", &both).await;
+    groups.assert_placed("a", &both).await;
 
     // This is how the operator closes a group, and opens it again.
     groups.configure("b", "brokerPermission=4").await;
     for name in ["a", "b"] {
         groups.until_listed(name, "b", 0).await;
         groups.until_listed(name, "a", 6).await;
-        groups.until_placed(name, &spread(&[("a", 6)])).await;
+        groups.assert_placed(name, &spread(&[("a", 6)])).await;
     }
     groups.configure("b", "brokerPermission=6").await;
     groups.until_listed("a", "b", 4).await;
-    groups.until_placed("a", &both).await;
+    groups.assert_placed("a", &both).await;
 
     let delete = RemotingCommand::request(request_code::DELETE_TOPIC_IN_BROKER);
     groups.command("b", delete.with_ext("topic", TOPIC)).await;
     groups.until_listed("a", "b", 0).await;
-    groups.until_placed("a", &spread(&[("a", 6)])).await;
+    groups.assert_placed("a", &spread(&[("a", 6)])).await;
     groups.stop().await;
 }
 
