@@ -14,7 +14,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 export ROCKETCLUSTER_CACHE=$cache
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0 # CI builds everything once, so incremental data would only fill the disk
-[ "${CI:-}" != true ] || export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-4907} # the same commit gets the same cases; other runs draw new ones
+[ -z "${ROCKETCLUSTER_SEED:-}" ] || export PROPTEST_RNG_SEED=$ROCKETCLUSTER_SEED
 mkdir -p "$cache"
 stages=()
 for stage in "${@:-unit}"; do
@@ -63,10 +63,11 @@ runs() { case " ${stages[*]} " in *" $1 "*) [ -z "$(lacks "$1")" ] ;; *) return 
 # ---- background jobs: downloads spend most of their time waiting, so they run beside the other steps. Builds and tests take turns,
 # because tests on a machine that is too busy find faults that no user would meet.
 beside=$(mktemp -d)
+in_memory=/dev/shm/rocketcluster-${beside##*/}
 stop() { # stops background jobs with all their processes
   local pid
   for pid in "$beside"/*.pid; do [ ! -e "$pid" ] || [ -e "${pid%pid}code" ] || kill -- "-$(cat "$pid")" 2>/dev/null; done
-  rm -rf "$beside"
+  rm -rf "$beside" "$in_memory"
 }
 trap stop EXIT
 trap 'exit 130' INT TERM
@@ -82,6 +83,25 @@ result() { # result NAME: prints the output of a background job until it ends, a
   begin "$1"
   tail -n +1 -f --pid="$(cat "$beside/$1.pid")" "$beside/$1.log"
   [ "$(cat "$beside/$1.code" 2>/dev/null)" = 0 ]
+}
+
+unit_tests() { # also writes the time of each test to a file, slowest first
+  # With this variable, the test programs of a stable toolchain accept --report-time.
+  local runner='"env", "RUSTC_BOOTSTRAP=1"' times=$cache/test-times.txt code
+  # Stores go into memory where there is room and programs may run: one sync of a busy disk can take seconds.
+  if mkdir -m 700 "$in_memory" 2>/dev/null && [ "$(df -Pk "$in_memory" | awk 'NR == 2 { print $4 }')" -ge $((4 << 20)) ] &&
+    install -m 700 /dev/null "$in_memory/probe" && "$in_memory/probe" 2>/dev/null; then
+    runner+=", \"TMPDIR=$in_memory\""
+  fi
+  # Most tests wait for something most of the time. Those that need a core take turns.
+  RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))} \
+    cargo test --workspace --locked --no-fail-fast --tests --config "target.'cfg(all())'.runner = [$runner]" \
+    -- -Z unstable-options --report-time | tee "$beside/tests"
+  code=$?
+  sed -nE 's/^test (.*) \.\.\. .* <([0-9.]+)s>$/\2 \1/p' "$beside/tests" | sort -rn >"$times"
+  printf '\nthe slowest tests, in seconds (all are in %s):\n' "$times"
+  head -n 10 "$times"
+  return "$code"
 }
 
 triple=$(uname -m)-unknown-linux-gnu
@@ -130,8 +150,8 @@ for stage in "${stages[@]}"; do
       if [ ${#failed[@]} -gt "$failed_before" ]; then echo "a lint failed: later stages are not run"; break; fi ;;
     unit)
       step "build of the tests" cargo test --workspace --locked --no-run
-      # Most tests wait for something most of the time. Those that need a core take turns.
-      step "unit and integration" env RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))}" cargo test --workspace --locked --no-fail-fast ;;
+      step "unit and integration" unit_tests
+      step "examples in the documentation" cargo test --workspace --locked --doc ;;
     seeds)
       step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history
       step "more histories of the operator" env SIMULATION_SEEDS=7..42 cargo test --workspace --locked --lib the_six_rules ;;

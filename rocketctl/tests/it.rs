@@ -27,13 +27,21 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use harness::{TIMEOUT, eventually_blocking};
+use harness::{LONG_ELECTION_TIMEOUT_MS, TIMEOUT, eventually_blocking};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
 /// Clusters in different data directories do not know each other's blocks of ports, so tests with
 /// `--single-address` take turns.
 static SINGLE_ADDRESS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
+/// The spec of a dledger cluster with these further fields, for a test without silent failures.
+fn dledger(fields: &str, members: u32) -> String {
+    let config = format!("{{electionTimeoutMs: {LONG_ELECTION_TIMEOUT_MS}}}");
+    format!(
+        "{{mode: dledger, {fields}, broker: {{replicasPerGroup: {members}, config: {config}}}}}"
+    )
+}
 
 struct LocalClusterFixture {
     directory: tempfile::TempDir,
@@ -400,11 +408,12 @@ fn brokers_that_refuse_the_supervisor_are_changed_by_restarts() {
 #[test]
 fn members_and_name_servers_are_added_on_a_single_address() {
     let _turn = SINGLE_ADDRESS.lock();
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
-    let small = f.file("{mode: dledger, nameServer: {replicas: 1}}");
+    let small = f.file(&dledger("nameServer: {replicas: 1}", 3));
     f.up(&small, &["--single-address"]);
     f.ok(&["send", "-t", "t", "-m", "a"]);
-    let large = f.file("{mode: dledger, nameServer: {replicas: 2}, broker: {replicasPerGroup: 5}}");
+    let large = f.file(&dledger("nameServer: {replicas: 2}", 5));
     f.up(&large, &[]);
     assert_eq!(f.pods().len(), 7);
     f.ok(&["send", "-t", "t", "-m", "b"]);
@@ -540,11 +549,15 @@ spec: {cluster: demo, publish: [invoices]}
 
 #[test]
 fn users_and_certificates_come_from_the_same_file() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     // The group has a leader at any time, while it gets users and certificates step by step.
-    f.up(&f.file("{mode: dledger, nameServer: {replicas: 1}}"), &[]);
+    f.up(&f.file(&dledger("nameServer: {replicas: 1}", 3)), &[]);
     f.ok(&["send", "-t", "invoices", "-m", "before"]);
-    let spec = "{mode: dledger, nameServer: {replicas: 1}, security: {authentication: {}, tls: {mode: Enforcing}}}";
+    let spec = &dledger(
+        "nameServer: {replicas: 1}, security: {authentication: {}, tls: {mode: Enforcing}}",
+        3,
+    );
     let secured = f.file_with(spec, BILLING);
     let shown = f.up(&secured, &[]);
     let secrets = f.data().join("default/demo/secrets");
@@ -725,7 +738,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     let f = LocalClusterFixture::new();
     let spec = |mode: &str, flush: &str| {
         format!(
-            "{{mode: {mode}, nameServer: {{replicas: 1}}, broker: {{config: {{flushDiskType: {flush}}}}}}}"
+            "{{mode: {mode}, nameServer: {{replicas: 1}}, broker: {{config: {{flushDiskType: {flush}, electionTimeoutMs: {LONG_ELECTION_TIMEOUT_MS}}}}}}}"
         )
     };
     let shown = f.up(&f.file(&spec("2m-2s-async", "ASYNC_FLUSH")), &[]);
@@ -779,10 +792,11 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
 
 #[test]
 fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let spec = |flush: &str| {
         format!(
-            "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{config: {{flushDiskType: {flush}}}}}}}"
+            "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{config: {{flushDiskType: {flush}, electionTimeoutMs: {LONG_ELECTION_TIMEOUT_MS}}}}}}}"
         )
     };
     f.up(&f.file(&spec("ASYNC_FLUSH")), &[]);
@@ -850,6 +864,7 @@ fn settled_master(f: &LocalClusterFixture) -> String {
 
 #[test]
 fn failover_is_turned_on_promotes_a_slave_and_is_turned_off() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let up = |broker: &str| {
         let spec = format!("{{mode: 2m-2s-sync, broker: {{groups: 1, {broker}}}}}");
@@ -889,10 +904,11 @@ fn failover_is_turned_on_promotes_a_slave_and_is_turned_off() {
 #[test]
 fn a_group_with_failover_rolls_on_a_single_address() {
     let _turn = SINGLE_ADDRESS.lock();
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let up = |flush: &str| {
         let spec = format!(
-            "{{mode: 2m-2s-async, security: {{authentication: {{}}, tls: {{mode: Enforcing}}}}, broker: {{groups: 1, failover: {{}}, config: {{flushDiskType: {flush}}}}}}}"
+            "{{mode: 2m-2s-async, security: {{authentication: {{}}, tls: {{mode: Enforcing}}}}, broker: {{groups: 1, failover: {{}}, config: {{flushDiskType: {flush}, electionTimeoutMs: {LONG_ELECTION_TIMEOUT_MS}}}}}}}"
         );
         f.up(&f.file(&spec), &["--single-address"]);
     };
@@ -908,11 +924,10 @@ fn a_group_with_failover_rolls_on_a_single_address() {
 
 #[test]
 fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let up = |members: u32| {
-        let spec = format!(
-            "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{replicasPerGroup: {members}}}}}"
-        );
+        let spec = dledger("nameServer: {replicas: 1}", members);
         f.up(&f.file(&spec), &[]);
         f.ok(&["send", "-t", "orders", "-m", "x", "-c", "5", "-q"]);
     };
@@ -1062,7 +1077,7 @@ async fn three_controllers_without_name_servers_elect_a_leader() {
         let silent = command.stdout(Stdio::null()).stderr(Stdio::null());
         Controller(silent.spawn().unwrap())
     });
-    let admin = admin::AdminClient::new(remoting::RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     for port in ports {
         harness::eventually("each controller knows a leader", async || {
             let code = protocol::request_code::CONTROLLER_GET_METADATA_INFO;

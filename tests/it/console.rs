@@ -33,7 +33,8 @@ impl ConsoleClient {
     }
 
     async fn start_with(rig: &TestCluster, settings: console::ConsoleSettings) -> Self {
-        let admin = AdminClient::new(rig.client.clone(), rig.name_server.address().to_string());
+        let admin =
+            harness::admin_client_on(rig.client.clone(), rig.name_server.address().to_string());
         Self::start_as(admin, settings).await
     }
 
@@ -486,7 +487,7 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_give_way_to_new_ones() {
-    let admin = AdminClient::new(remoting::RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
     // Without a limit of connections, each would be told in the end that its form is late.
     let mut idle = Vec::new();

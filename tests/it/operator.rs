@@ -141,7 +141,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         rig.broker_address(),
         second.state.node.listen_address().to_string(),
     );
-    let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
+    let admin = harness::admin_client("");
     let topic = TopicConfig::new("orders", 3, 6);
     admin.create_topic(&from, &topic).await.unwrap();
     let group = SubscriptionGroupConfig::new("billing");
@@ -361,7 +361,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
             credentials: Some(std::sync::Arc::new(credentials)),
             ..ClientConfig::default()
         };
-        AdminClient::new(RemotingClient::new(config), "")
+        harness::admin_client_on(RemotingClient::new(config), "")
     };
     let app = signed("billing", "a-long-password");
     let refused = app.broker_config(&address).await.unwrap_err().to_string();
@@ -372,7 +372,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     wire.copy_metadata(&address, &to, &PlannedMetadataCopy::default())
         .await
         .unwrap();
-    let copy = AdminClient::new(client, "")
+    let copy = harness::admin_client_on(client, "")
         .acl(&to, "User:billing")
         .await
         .unwrap();
@@ -448,7 +448,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let slave = start(1, BrokerRole::Slave).await;
     let address = master.state.node.listen_address().to_string();
     // Clients need neither TLS nor a certificate.
-    let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
+    let admin = harness::admin_client("");
     let follows = async {
         loop {
             let status = admin.ha_status(&address).await.unwrap();

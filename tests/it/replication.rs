@@ -1,7 +1,7 @@
 //! A master and its slave with a faulty network between them. At the end both must have all
 //! acknowledged messages.
 //!
-//! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` repeats a run.
+//! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` draws other faults.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -134,7 +134,7 @@ impl MasterSlavePair {
         self.slave
             .state
             .update_config(|c| c.slave_read_enable = true);
-        let admin = AdminClient::new(self.client.clone(), "");
+        let admin = harness::admin_client_on(self.client.clone(), "");
         for broker in [&self.master, &self.slave] {
             let mut found = BTreeMap::new();
             for queue in 0..QUEUES {

@@ -15,7 +15,8 @@ use tokio::task::JoinHandle;
 
 pub(crate) const TOPIC: &str = "LoadTest";
 pub(crate) const QUEUES: i32 = 4;
-/// A call without a response after this time counts as lost.
+/// Background load gives a call up after this time, and tries another member. No test may depend on
+/// a response within it.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(4);
 /// Pause of a sender after a failed call.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -135,7 +136,7 @@ async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<LoadState>) {
 
 /// Reads every message of the topic that this broker shows.
 pub(crate) async fn read_all(address: &str) -> FoundMessages {
-    let admin = AdminClient::new(RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     let mut found = FoundMessages::new();
     for queue in 0..QUEUES {
         let (mut offset, max) = (0, admin.max_offset(address, TOPIC, queue).await.unwrap());

@@ -1,14 +1,13 @@
 //! A member of a group that elects its master.
 
 use std::fs;
-use std::num::NonZero;
-use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use store::{Disk, SystemClock};
-use tokio::sync::Semaphore;
 
 use crate::common::process::BrokerProcess;
 
@@ -22,10 +21,26 @@ pub(crate) struct TestMember {
     pub(crate) process: Option<BrokerProcess>,
     /// Set if the member runs in this process, where the test can make its disk fail.
     pub(crate) here: Option<Arc<Broker>>,
+    is_frozen: AtomicBool,
 }
 
 impl TestMember {
+    /// A member that does not run yet, with its files in `dir`.
+    pub(crate) fn new(dir: &Path, name: String, port: u16) -> Self {
+        Self {
+            conf: dir.join(format!("{name}.conf")),
+            store: dir.join(&name),
+            name,
+            address: format!("127.0.0.1:{port}"),
+            hosts: None,
+            process: None,
+            here: None,
+            is_frozen: AtomicBool::new(false),
+        }
+    }
+
     pub(crate) fn start(&mut self) {
+        *self.is_frozen.get_mut() = false;
         self.process = Some(BrokerProcess::start(&self.conf, self.hosts.as_deref()));
     }
 
@@ -42,11 +57,20 @@ impl TestMember {
         self.process.is_some() || self.here.is_some()
     }
 
+    /// Whether it was sent SIGSTOP, and would answer no request.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::Relaxed)
+    }
+
     fn pid(&self) -> Pid {
         Pid::from_child(&self.process.as_ref().unwrap().0)
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
+        if [Signal::STOP, Signal::CONT].contains(&signal) {
+            self.is_frozen
+                .store(signal == Signal::STOP, Ordering::Relaxed);
+        }
         kill_process(self.pid(), signal).unwrap();
     }
 
@@ -80,9 +104,3 @@ impl TestMember {
         }
     }
 }
-
-/// A group keeps a core busy, so only one more of them than there are cores runs at a time, however
-/// many threads the tests have.
-pub(crate) static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
-    Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) + 1)
-});

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use remoting::resolver::HOSTS_FILE_ENV;
 
-/// Lprints.
+/// Lines of the log that a failed test prints.
 const LOG_LINES: usize = 60;
 
 /// The process of a broker. It is killed when the test ends. If the test fails, the end of the

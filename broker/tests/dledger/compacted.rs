@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use harness::eventually;
+use harness::{TIMEOUT, eventually};
 use protocol::body::TopicConfig;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, message};
+use crate::common::load::message;
 use crate::group::DLedgerCluster;
 use crate::metadata::expire_log;
 
@@ -38,7 +38,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
             .with_ext("topic", STATE)
             .with_ext("queueId", "0")
             .with_ext("properties", properties);
-        let response = client.invoke(&address, request, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, request, TIMEOUT).await.unwrap();
         assert_eq!(
             response.code,
             response_code::SUCCESS,
@@ -58,7 +58,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     let body = "x".repeat(60_000);
     eventually("the old files to go on all members", async || {
         for _ in 0..4 {
-            let response = client.invoke(&address, message(&body), CALL_LIMIT).await;
+            let response = client.invoke(&address, message(&body), TIMEOUT).await;
             assert_eq!(response.unwrap().code, response_code::SUCCESS);
         }
         let mut deleted = true;

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use admin::{AdminClient, MessageExt};
-use harness::eventually;
+use harness::{TIMEOUT, eventually};
 use protocol::{RemotingCommand, request_code};
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, FoundMessages, QUEUES, TOPIC, check, message, place};
+use crate::common::load::{FoundMessages, QUEUES, TOPIC, check, message, place};
 use crate::group::DLedgerCluster;
 
 const GROUP: &str = "readers";
@@ -39,7 +39,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
     let address = cluster.nodes[leader].address.clone();
     let mut hard = message("hard");
     hard.ext_fields.insert("queueId".to_owned(), "0".to_owned());
-    let response = client.invoke(&address, hard, CALL_LIMIT).await.unwrap();
+    let response = client.invoke(&address, hard, TIMEOUT).await.unwrap();
     assert_eq!(place(&response), Some((0, 0)), "{:?}", response.remark);
     // The group's first heartbeat creates the group and its retry topic.
     let heartbeat = format!(
@@ -89,7 +89,7 @@ async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     load.acknowledged(50).await;
     let leader = cluster.leader(|_| true).await;
     let from = cluster.nodes[(leader + 1) % 3].address.clone();
-    let admin = AdminClient::new(RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     let mut found = FoundMessages::new();
     let mut next: BTreeMap<i32, i64> = (0..QUEUES).map(|queue| (queue, 0)).collect();
     // Reads all messages that are currently there, one after the other.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::Broker;
-use harness::{TIMEOUT, eventually};
+use harness::{GroupTimeouts, TIMEOUT, eventually};
 use protocol::body::DLedgerStatus;
 use store::{Disk, RealDisk};
 
@@ -82,7 +82,8 @@ async fn group(
     } else {
         "preferredLeaderId=n1\n"
     };
-    let mut cluster = DLedgerCluster::prepare(dir, 3, "SYNC_FLUSH", preferred).await;
+    let mut cluster =
+        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir, 3, "SYNC_FLUSH", preferred).await;
     let disk = Arc::new(FaultyDisk::default());
     let on = Arc::clone(&disk) as Arc<dyn Disk>;
     cluster.nodes[0].start_here(on).await;

@@ -7,7 +7,7 @@ use crate::group::DLedgerCluster;
 
 /// Keys that must differ, because three members run on one machine. Of a duplicate key the last
 /// value counts.
-const OF_THIS_MACHINE: [&str; 9] = [
+const OF_THIS_MACHINE: [&str; 10] = [
     "namesrvAddr",
     "brokerIP1",
     "bindAddress",
@@ -18,6 +18,8 @@ const OF_THIS_MACHINE: [&str; 9] = [
     "dLegerPeers",
     // This one is set so that the test can read from each member.
     "slaveReadEnable",
+    // See `GroupTimeouts`.
+    "electionTimeoutMs",
 ];
 
 #[tokio::test(flavor = "multi_thread")]

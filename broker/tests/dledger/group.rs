@@ -4,14 +4,14 @@ use std::fs;
 use std::path::Path;
 
 use admin::AdminClient;
-use harness::{eventually, free_ports, name_server};
+use harness::{
+    GroupPermit, GroupTimeouts, admin_client, eventually, free_ports, group_permit, name_server,
+};
 use namesrv::NameServer;
 use protocol::body::{DLedgerState, DLedgerStatus};
-use remoting::client::RemotingClient;
-use tokio::sync::SemaphorePermit;
 
 use crate::common::load::{AcknowledgedMessages, LoadGenerator, QUEUES, TOPIC, check, read_all};
-use crate::member::{TURNS, TestMember};
+use crate::member::TestMember;
 
 pub(crate) const SENDERS: u64 = 4;
 
@@ -19,21 +19,34 @@ pub(crate) struct DLedgerCluster {
     names: NameServer,
     pub(crate) admin: AdminClient,
     pub(crate) nodes: Vec<TestMember>,
-    _turn: SemaphorePermit<'static>,
+    _permit: GroupPermit,
 }
 
 impl DLedgerCluster {
     pub(crate) async fn start(dir: &Path, members: usize, flush: &str, more: &str) -> Self {
-        let mut cluster = Self::prepare(dir, members, flush, more).await;
-        for node in &mut cluster.nodes {
-            node.start();
-        }
-        cluster
+        Self::prepare(dir, members, flush, more).await.started()
+    }
+
+    /// Starts all members.
+    pub(crate) fn started(mut self) -> Self {
+        self.nodes.iter_mut().for_each(TestMember::start);
+        self
     }
 
     /// Creates the files of members that do not run yet.
     pub(crate) async fn prepare(dir: &Path, members: usize, flush: &str, more: &str) -> Self {
-        let turn = TURNS.acquire().await.unwrap();
+        Self::prepare_with(GroupTimeouts::Long, dir, members, flush, more).await
+    }
+
+    pub(crate) async fn prepare_with(
+        timeouts: GroupTimeouts,
+        dir: &Path,
+        members: usize,
+        flush: &str,
+        more: &str,
+    ) -> Self {
+        let permit = group_permit().await;
+        let more = timeouts.properties() + more;
         let names = name_server(dir).await;
         let main = free_ports(2 * members);
         let (main, peers) = main.split_at(members);
@@ -42,35 +55,32 @@ impl DLedgerCluster {
             .collect();
         let nodes = (0..members)
             .map(|k| {
-                let name = format!("n{k}");
-                let conf = dir.join(format!("{name}.conf"));
-                let store = dir.join(&name);
+                let member = TestMember::new(dir, format!("n{k}"), main[k]);
                 fs::write(
-                    &conf,
+                    &member.conf,
                     format!(
-                        "brokerName=group\nbrokerClusterName=test\nnamesrvAddr={}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={}\nhttpPort=0\nstorePathRootDir={}\nmappedFileSizeCommitLog=1048576\nshutdownDrainMs=200\nflushDiskType={flush}\nenableDLegerCommitLog=true\ndLegerGroup=group\ndLegerPeers={}\ndLegerSelfId={name}\nslaveReadEnable=true\n{more}",
+                        "brokerName=group\nbrokerClusterName=test\nnamesrvAddr={}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={}\nhttpPort=0\nstorePathRootDir={}\nmappedFileSizeCommitLog=1048576\nshutdownDrainMs=200\nflushDiskType={flush}\nenableDLegerCommitLog=true\ndLegerGroup=group\ndLegerPeers={}\ndLegerSelfId=n{k}\nslaveReadEnable=true\n{more}",
                         names.address(),
                         main[k],
-                        store.display(),
+                        member.store.display(),
                         list.join(";"),
                     ),
                 )
                 .unwrap();
-                let address = format!("127.0.0.1:{}", main[k]);
-                TestMember { name, conf, store, address, hosts: None, process: None, here: None }
+                member
             })
             .collect();
-        let admin = AdminClient::new(RemotingClient::default(), names.address().to_string());
+        let admin = admin_client(names.address().to_string());
         Self {
             names,
             admin,
             nodes,
-            _turn: turn,
+            _permit: permit,
         }
     }
 
     pub(crate) async fn status(&self, at: usize) -> Option<DLedgerStatus> {
-        if !self.nodes[at].runs() {
+        if !self.nodes[at].runs() || self.nodes[at].is_frozen() {
             return None;
         }
         self.admin

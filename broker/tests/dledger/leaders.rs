@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-use harness::eventually;
+use harness::{GroupTimeouts, eventually};
 use protocol::body::{DLedgerState, DLedgerStatus};
 use rustix::process::Signal;
 
@@ -81,7 +81,10 @@ async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_ever
 async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_empty_volume_fills_again()
  {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster =
+        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir.path(), 3, "ASYNC_FLUSH", "")
+            .await
+            .started();
     cluster.leader(|_| true).await;
     let load = cluster.load();
     load.acknowledged(200).await;

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use admin::{AdminClient, AdminError};
-use harness::eventually;
+use harness::{GroupTimeouts, TIMEOUT, eventually};
 use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 use rustix::process::Signal;
 
-use crate::common::load::{AcknowledgedMessages, CALL_LIMIT, TOPIC, message, place};
+use crate::common::load::{AcknowledgedMessages, TOPIC, message, place};
 use crate::group::{DLedgerCluster, SENDERS};
 use crate::member::TestMember;
 
@@ -201,7 +201,7 @@ async fn leaders_die_at_once(flush: &str) {
         }
         // Sends one more change, and kills the leader before the response.
         let last = MetadataOperation::some(&mut random);
-        let client = AdminClient::new(RemotingClient::default(), "");
+        let client = harness::admin_client("");
         let asked = tokio::spawn({
             let (last, address) = (last.clone(), address.clone());
             async move { last.ask(&client, &address).await.is_ok() }
@@ -257,7 +257,7 @@ async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
                 .insert(field.to_owned(), value.to_owned());
         }
         let address = cluster.nodes[leader].address.clone();
-        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert_eq!(place(&response), Some((2, 0)), "{:?}", response.remark);
         cluster.nodes[leader].kill();
         let next = cluster.taking().await;
@@ -304,7 +304,10 @@ async fn the_mapping_of_a_static_topic_outlives_its_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_everywhere() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster =
+        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir.path(), 3, "ASYNC_FLUSH", "")
+            .await
+            .started();
     cluster.all_sure().await;
     let leader = cluster.taking().await;
     let address = cluster.nodes[leader].address.clone();
@@ -476,7 +479,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
         for _ in 0..4 {
             // On a busy machine the group may elect another leader at any time.
             let address = &cluster.nodes[leader].address;
-            let _ = client.invoke(address, message(&body), CALL_LIMIT).await;
+            let _ = client.invoke(address, message(&body), TIMEOUT).await;
         }
         let mut deleted = true;
         for at in &others {
@@ -550,7 +553,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     let client = RemotingClient::default();
     for offset in 0..CONSUMED {
         let send = to_queue("1", "Made", "consumed");
-        let response = client.invoke(&address, send, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, send, TIMEOUT).await.unwrap();
         assert_eq!(place(&response), Some((1, offset)), "{:?}", response.remark);
     }
     let moved = cluster
@@ -565,7 +568,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
             let groups = admin.subscription_groups(address).await;
             // The query for one offset would be forwarded to the leader.
             let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET);
-            let all = client.invoke(address, all, CALL_LIMIT).await.unwrap();
+            let all = client.invoke(address, all, TIMEOUT).await.unwrap();
             let all = protocol::json::parse(&all.body).unwrap_or_default();
             matches!(topic, Ok(Some(t)) if t.read_queue_nums == 3)
                 && groups.is_ok_and(|g| g.subscription_group_table.contains_key(GROUP))
@@ -578,7 +581,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         for (key, value) in [("queueId", "0"), ("properties", "DELAY\u{1}1\u{2}")] {
             message.ext_fields.insert(key.to_owned(), value.to_owned());
         }
-        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert!(place(&response).is_some(), "{:?}", response.remark);
     }
     cluster.nodes[leader].kill();
@@ -632,7 +635,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
         make.ask(&cluster.admin, &address).await.unwrap();
         for offset in 0..5 {
             let send = to_queue("0", NAME, &format!("old {round}"));
-            let response = client.invoke(&address, send, CALL_LIMIT).await.unwrap();
+            let response = client.invoke(&address, send, TIMEOUT).await.unwrap();
             assert_eq!(place(&response), Some((0, offset)), "{:?}", response.remark);
         }
         cluster
@@ -653,7 +656,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
         make.ask(&cluster.admin, &address).await.unwrap();
         let new = format!("new {round}");
         let response = client
-            .invoke(&address, to_queue("0", NAME, &new), CALL_LIMIT)
+            .invoke(&address, to_queue("0", NAME, &new), TIMEOUT)
             .await
             .unwrap();
         assert_eq!(place(&response), Some((0, 0)), "{:?}", response.remark);
@@ -690,7 +693,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     let client = RemotingClient::default();
     let send = async |offset| {
         let message = to_queue("0", NAME, &format!("{offset}"));
-        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert_eq!(place(&response), Some((0, offset)), "{:?}", response.remark);
     };
     let make = MetadataOperation::Topic(NAME.into(), 1);

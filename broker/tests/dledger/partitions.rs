@@ -2,7 +2,7 @@
 //! every link can be cut, held, slowed down or torn separately. Meanwhile senders and readers
 //! record what they observe.
 //!
-//! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` repeats a run.
+//! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` draws other faults.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,13 +11,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use harness::proxy::{Direction, FaultProxy, NetworkFaults};
-use harness::{env_number, eventually, seeded_rng};
+use harness::{GroupTimeouts, TIMEOUT, env_number, eventually, seeded_rng};
 use protocol::body::DLedgerState;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 use rustix::process::Signal;
 
-use crate::common::load::{CALL_LIMIT, message, read_all};
+use crate::common::load::{message, read_all};
 use crate::group::DLedgerCluster;
 use crate::history::HistoryRecorder;
 
@@ -110,7 +110,14 @@ impl PartitionFixture {
     /// Starts a group in which all members are in sync, with running senders.
     async fn start(flush: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut cluster = DLedgerCluster::prepare(directory.path(), MEMBERS, flush, "").await;
+        let mut cluster = DLedgerCluster::prepare_with(
+            GroupTimeouts::Default,
+            directory.path(),
+            MEMBERS,
+            flush,
+            "",
+        )
+        .await;
         let network = ProxyNetwork::between(directory.path(), &mut cluster).await;
         for node in &mut cluster.nodes {
             node.start();
@@ -248,9 +255,7 @@ async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_lea
     group.history.acknowledged(200).await;
     let client = RemotingClient::default();
     let address = &group.cluster.nodes[old].address;
-    let response = client
-        .invoke(address, message("too late"), CALL_LIMIT)
-        .await;
+    let response = client.invoke(address, message("too late"), TIMEOUT).await;
     let code = response.unwrap().code;
     assert_eq!(code, response_code::SERVICE_NOT_AVAILABLE);
     assert_eq!(group.history.acknowledged_by(old, stepped_down), 0);

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use harness::eventually;
+use harness::{TIMEOUT, eventually};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, TOPIC, message, place};
+use crate::common::load::{TOPIC, message, place};
 use crate::filling_disk::FillingDisk;
 use crate::group::DLedgerCluster;
 
@@ -45,7 +45,7 @@ async fn a_new_leader_knows_what_consumers_have() {
     let client = RemotingClient::default();
     let address = cluster.nodes[old].address.clone();
     let call = async |address: &str, request| {
-        let response = client.invoke(address, request, CALL_LIMIT).await;
+        let response = client.invoke(address, request, TIMEOUT).await;
         response.unwrap()
     };
     for (offset, body) in (0..).zip(["done", "held", "next"]) {
@@ -112,9 +112,7 @@ async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
     let client = RemotingClient::default();
     let succeeds = async |request: RemotingCommand| {
         for node in &cluster.nodes {
-            let response = client
-                .invoke(&node.address, request.clone(), CALL_LIMIT)
-                .await;
+            let response = client.invoke(&node.address, request.clone(), TIMEOUT).await;
             if response.is_ok_and(|response| response.is_success()) {
                 return true;
             }

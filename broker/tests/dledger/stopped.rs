@@ -1,12 +1,12 @@
 //! Leaders that are paused (SIGSTOP), and leaders that are asked to stop.
 
-use harness::{TIMEOUT, eventually};
+use harness::{GroupTimeouts, TIMEOUT, eventually};
 use protocol::body::DLedgerState;
 use protocol::message::MessageId;
 use remoting::client::RemotingClient;
 use rustix::process::Signal;
 
-use crate::common::load::{CALL_LIMIT, message, place, read_all};
+use crate::common::load::{message, place, read_all};
 use crate::group::DLedgerCluster;
 
 /// Sends that wait in the sockets of the paused leader.
@@ -31,7 +31,10 @@ async fn led_by_one_of(cluster: &DLedgerCluster, members: &[usize]) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_it() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
+    let cluster =
+        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir.path(), 3, "SYNC_FLUSH", "")
+            .await
+            .started();
     cluster.all_sure().await;
     let load = cluster.load();
     load.acknowledged(100).await;
@@ -40,7 +43,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     let address = cluster.nodes[old].address.clone();
     let clients: Vec<RemotingClient> = (0..WAITING).map(|_| RemotingClient::default()).collect();
     for client in &clients {
-        let response = client.invoke(&address, message("in time"), CALL_LIMIT);
+        let response = client.invoke(&address, message("in time"), TIMEOUT);
         assert!(place(&response.await.unwrap()).is_some());
     }
     cluster.nodes[old].signal(Signal::STOP);
@@ -102,7 +105,7 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
     // It would stay for as long as it has sends to forward.
     let mut acknowledged = load.stop().await;
     let connected = RemotingClient::default();
-    let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), CALL_LIMIT);
+    let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), TIMEOUT);
     assert!(place(&response.await.unwrap()).is_some());
     cluster.nodes[0].signal(Signal::TERM);
     led_by_one_of(&cluster, &[1, 2]).await;

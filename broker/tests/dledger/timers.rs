@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use harness::eventually;
+use harness::{TIMEOUT, eventually};
 use protocol::response_code;
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, TOPIC, message};
+use crate::common::load::{TOPIC, message};
 use crate::group::DLedgerCluster;
 
 const MESSAGES: usize = 20;
@@ -24,7 +24,7 @@ async fn a_new_leader_delivers_what_the_old_one_has_not() {
         let request = message(body)
             .with_ext("queueId", "0")
             .with_ext("properties", properties);
-        let response = client.invoke(&address, request, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, request, TIMEOUT).await.unwrap();
         assert_eq!(
             response.code,
             response_code::SUCCESS,

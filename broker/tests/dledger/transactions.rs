@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use harness::eventually;
+use harness::{TIMEOUT, eventually};
 use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, TOPIC, message};
+use crate::common::load::{TOPIC, message};
 use crate::group::DLedgerCluster;
 
 const COMMIT: &str = "8";
@@ -47,28 +47,28 @@ async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
         None
     });
     let address = cluster.nodes[old].address.clone();
-    let done = client.invoke(&address, half_message("done"), CALL_LIMIT);
+    let done = client.invoke(&address, half_message("done"), TIMEOUT);
     let done = done.await.unwrap();
     let position = done.ext("msgId").unwrap();
     let position = i64::from_str_radix(&position[16..], 16)
         .unwrap()
         .to_string();
     let committed = commit(done.ext("queueOffset").unwrap(), &position);
-    let ended = client.invoke(&address, committed.clone(), CALL_LIMIT);
+    let ended = client.invoke(&address, committed.clone(), TIMEOUT);
     assert_eq!(ended.await.unwrap().code, response_code::SUCCESS);
-    let open = client.invoke(&address, half_message("open"), CALL_LIMIT);
+    let open = client.invoke(&address, half_message("open"), TIMEOUT);
     assert_eq!(open.await.unwrap().code, response_code::SUCCESS);
 
     cluster.nodes[old].kill();
     let new = cluster.taking().await;
     let address = cluster.nodes[new].address.clone();
-    let again = client.invoke(&address, committed, CALL_LIMIT).await;
+    let again = client.invoke(&address, committed, TIMEOUT).await;
     assert_eq!(again.unwrap().code, response_code::SUCCESS);
     requests.lock().clear();
     let heartbeat =
         r#"{"clientID":"p","consumerDataSet":[],"producerDataSet":[{"groupName":"P"}]}"#;
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT).with_body(heartbeat);
-    let joined = client.invoke(&address, heartbeat, CALL_LIMIT).await;
+    let joined = client.invoke(&address, heartbeat, TIMEOUT).await;
     assert_eq!(joined.unwrap().code, response_code::SUCCESS);
     eventually("the new leader asks", async || !requests.lock().is_empty()).await;
     let request = requests.lock()[0].clone();
@@ -76,7 +76,7 @@ async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
     assert_eq!(request.ext("msgId"), Some("Uopen"));
     let field = |name| request.ext(name).unwrap();
     let response = commit(field("tranStateTableOffset"), field("commitLogOffset"));
-    let ended = client.invoke(&address, response, CALL_LIMIT).await;
+    let ended = client.invoke(&address, response, TIMEOUT).await;
     assert_eq!(ended.unwrap().code, response_code::SUCCESS);
 
     let (messages, _) = cluster.admin.pull(&address, TOPIC, 0, 0, 32).await.unwrap();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use harness::eventually;
+use harness::{GroupTimeouts, eventually};
 use protocol::controller::ElectionReason;
 use rustix::process::Signal;
 
@@ -65,7 +65,7 @@ pub(crate) async fn fail_masters(
 async fn three_members_that_require_two_copies_go_on_without_one() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{REQUIRED}flushDiskType=SYNC_FLUSH\nhaSlaveAckAfterFlush=true\n");
-    let mut group = FailoverGroup::start(dir.path(), 3, &config).await;
+    let mut group = FailoverGroup::start_with(GroupTimeouts::Default, dir.path(), 3, &config).await;
     let load = group.load();
     fail_masters(&mut group, &load, async |_| {}).await;
     group.check(&load.stop().await).await;
@@ -75,7 +75,7 @@ async fn three_members_that_require_two_copies_go_on_without_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_asynchronous_pair_loses_no_message_that_consumers_could_read() {
     let dir = tempfile::tempdir().unwrap();
-    let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
+    let mut group = FailoverGroup::start_with(GroupTimeouts::Default, dir.path(), 2, ASYNC).await;
     let load = group.load();
     let mut shown = AcknowledgedMessages::new();
     fail_masters(&mut group, &load, async |master| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use harness::{TIMEOUT, eventually, request, send_request};
+use harness::{GroupTimeouts, TIMEOUT, eventually, request, send_request};
 use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::client::RemotingClient;
@@ -144,7 +144,7 @@ async fn bodies(group: &FailoverGroup, at: usize) -> Vec<String> {
 async fn a_synchronous_pair_loses_and_repeats_no_message_of_any_kind() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{PREFERRED}messageDelayLevel=1s\nhaTransferBatchSize=4096\n");
-    let mut group = FailoverGroup::start(dir.path(), 2, &config).await;
+    let mut group = FailoverGroup::start_with(GroupTimeouts::Default, dir.path(), 2, &config).await;
     let application = Arc::new(Application {
         client: RemotingClient::default(),
         addresses: group.members.iter().map(|m| m.address.clone()).collect(),

@@ -4,14 +4,16 @@ use std::fs;
 use std::path::Path;
 
 use admin::AdminClient;
-use harness::{RecordingClient, TIMEOUT, eventually, free_ports, name_server_config};
+use harness::{
+    GroupPermit, GroupTimeouts, LONG_ELECTION_TIMEOUT_MS, RecordingClient, admin_client,
+    admin_client_on, eventually, free_ports, group_permit, name_server_config,
+};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::{GroupState, MemberStatus};
 use remoting::client::RemotingClient;
-use tokio::sync::SemaphorePermit;
 
 use crate::common::load::{AcknowledgedMessages, LoadGenerator, check, read_all};
-use crate::member::{TURNS, TestMember};
+use crate::member::TestMember;
 
 pub(crate) const GROUP: &str = "group";
 pub(crate) const ASYNC: &str = "brokerRole=ASYNC_MASTER\n";
@@ -22,19 +24,33 @@ pub(crate) struct FailoverGroup {
     names: NameServer,
     pub(crate) admin: AdminClient,
     pub(crate) members: Vec<TestMember>,
-    _turn: SemaphorePermit<'static>,
+    _permit: GroupPermit,
 }
 
 impl FailoverGroup {
     pub(crate) async fn start(dir: &Path, members: usize, more: &str) -> Self {
-        let mut group = Self::prepare(dir, members, more).await;
+        Self::start_with(GroupTimeouts::Long, dir, members, more).await
+    }
+
+    pub(crate) async fn start_with(
+        timeouts: GroupTimeouts,
+        dir: &Path,
+        members: usize,
+        more: &str,
+    ) -> Self {
+        let mut group = Self::prepare_with(timeouts, dir, members, more).await;
         group.start_all();
         group
     }
 
     /// Creates the files of members that do not run yet. Member `k` has the id `k + 1`.
     pub(crate) async fn prepare(dir: &Path, members: usize, more: &str) -> Self {
-        let turn = TURNS.acquire().await.unwrap();
+        Self::prepare_with(GroupTimeouts::Long, dir, members, more).await
+    }
+
+    async fn prepare_with(timeouts: GroupTimeouts, dir: &Path, members: usize, more: &str) -> Self {
+        let permit = group_permit().await;
+        let more = timeouts.properties() + more;
         let ports = free_ports(members + 1);
         let controller = format!("127.0.0.1:{}", ports[members]);
         let config = NamesrvConfig {
@@ -42,43 +58,34 @@ impl FailoverGroup {
             controller_d_leger_group: "controller".to_owned(),
             controller_d_leger_peers: format!("n0-{controller}"),
             controller_d_leger_self_id: "n0".to_owned(),
+            election_timeout_ms: LONG_ELECTION_TIMEOUT_MS.unsigned_abs().into(),
             ..name_server_config(dir)
         };
         let names = NameServer::start(config).await.unwrap();
         let member = |k: usize| {
-            let name = format!("member-{k}");
-            let (conf, store) = (dir.join(format!("{name}.conf")), dir.join(&name));
+            let member = TestMember::new(dir, format!("member-{k}"), ports[k]);
             let text = format!(
                 "brokerName={GROUP}\nbrokerClusterName=test\nnamesrvAddr={}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={}\nhttpPort=0\nstorePathRootDir={}\nmappedFileSizeCommitLog=131072\nmaxHashSlotNum=1000\nmaxIndexNum=100000\nshutdownDrainMs=200\nslaveReadEnable=true\nenableControllerMode=true\ncontrollerAddr={controller}\ntotalReplicas={members}\nbrokerId={}\n{more}",
                 names.address(),
                 ports[k],
-                store.display(),
+                member.store.display(),
                 k + 1,
             );
-            fs::write(&conf, text).unwrap();
-            TestMember {
-                address: format!("127.0.0.1:{}", ports[k]),
-                name,
-                conf,
-                store,
-                hosts: None,
-                process: None,
-                here: None,
-            }
+            fs::write(&member.conf, text).unwrap();
+            member
         };
-        let admin = AdminClient::new(RemotingClient::default(), names.address().to_string());
+        let admin = admin_client(names.address().to_string());
         Self {
             members: (0..members).map(member).collect(),
-            admin: admin.with_timeout(TIMEOUT),
+            admin,
             names,
-            _turn: turn,
+            _permit: permit,
         }
     }
 
     /// Lets this client make the administrative requests.
     pub(crate) fn sign_with(&mut self, client: RemotingClient) {
-        let admin = AdminClient::new(client, self.names.address().to_string());
-        self.admin = admin.with_timeout(TIMEOUT);
+        self.admin = admin_client_on(client, self.names.address().to_string());
     }
 
     pub(crate) fn start_all(&mut self) {

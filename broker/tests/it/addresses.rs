@@ -55,7 +55,7 @@ async fn a_broker_joins_a_new_name_server_and_leaves_one_that_is_no_longer_liste
     let directory = tempfile::tempdir().unwrap();
     let second = name_server(directory.path()).await;
     let (old, new) = (cluster.name_server.address(), second.address());
-    let at_new = AdminClient::new(cluster.client.clone(), new.to_string());
+    let at_new = harness::admin_client_on(cluster.client.clone(), new.to_string());
 
     update(&cluster, format!("namesrvAddr={old};{new}")).await;
     eventually("the new one", async || master(&at_new).await).await;

@@ -701,10 +701,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     })
     .await;
     let address = broker.state.node.address();
-    let admin = AdminClient::new(
-        RemotingClient::new(ClientConfig::default()),
-        names.address().to_string(),
-    );
+    let admin = harness::admin_client(names.address().to_string());
     // Another broker has the same topic, but no address outside.
     let topic = TopicConfig {
         topic_name: "T".to_owned(),

@@ -56,7 +56,7 @@ async fn a_table_that_no_frame_holds_is_registered_and_stays_so() {
     })
     .await;
     let client = TestClient::of(&broker);
-    let admin = AdminClient::new(client.client.clone(), server.address().to_string());
+    let admin = harness::admin_client_on(client.client.clone(), server.address().to_string());
     let admin = admin.with_timeout(TIMEOUT);
     let known = admin.topic_list().await.unwrap().topic_list;
     assert_eq!(known.len(), broker.state.metadata.topics.table().len());
@@ -312,7 +312,7 @@ async fn figures_of_a_hundred_thousand_topics() {
         .unwrap()
         .unwrap();
         let registered = begun.elapsed();
-        let admin = AdminClient::new(RemotingClient::default(), address);
+        let admin = harness::admin_client(address);
         admin.cluster_info().await.unwrap();
         let begun = std::time::Instant::now();
         let route = admin.topic_route(&name(count - 1)).await.unwrap();

@@ -986,7 +986,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         let sent = client.send("T", "", b"x").await;
         let id = MessageId::parse(ext(&sent, "msgId")).unwrap();
         assert_eq!(id.host, broker.state.node.store_host());
-        let admin = admin::AdminClient::new(client.client.clone(), at.to_string());
+        let admin = harness::admin_client_on(client.client.clone(), at.to_string());
         let found = admin
             .view_message(&broker.state.node.address(), id.offset)
             .await;

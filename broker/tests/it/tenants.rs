@@ -175,7 +175,7 @@ impl TenantBroker {
         let broker = start_broker(config).await;
         if let AccessControl::Users = kind {
             let client = accounts::client(&broker, ADMINISTRATOR, PASSWORD);
-            let (admin, at) = (AdminClient::new(client.client, ""), client.address);
+            let (admin, at) = (harness::admin_client_on(client.client, ""), client.address);
             for (user, topics, groups) in tenants {
                 let topics = topics.iter().map(|name| format!("Topic:{name}"));
                 let names: Vec<_> = topics

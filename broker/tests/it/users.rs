@@ -28,7 +28,7 @@ pub(crate) fn secured(config: BrokerConfig) -> BrokerConfig {
 
 pub(crate) fn admin(broker: &Broker, user: &str, password: &str) -> (AdminClient, String) {
     let TestClient { client, address } = client(broker, user, password);
-    (AdminClient::new(client, ""), address)
+    (harness::admin_client_on(client, ""), address)
 }
 
 pub(crate) fn user(name: &str, password: &str) -> UserInfo {

@@ -3,7 +3,7 @@
 //! slave may lack the end of the log. The test measures how much at each kill, and the slave must
 //! get it when the master is back.
 //!
-//! `ROCKETCLUSTER_KILLS` is the number of random kills; `ROCKETCLUSTER_SEED` repeats a run.
+//! `ROCKETCLUSTER_KILLS` is the number of random kills; `ROCKETCLUSTER_SEED` draws other faults.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
     load.acknowledged(ACKNOWLEDGED_BEFORE_KILL).await;
     println!("longest gap of a sender: {:?}", load.longest_gap());
     let acknowledged = load.stop().await;
-    let admin = AdminClient::new(RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     eventually("the slave has everything", async || {
         let status = admin.ha_status(&master.address).await.unwrap();
         status.ha_connection_info.iter().any(|c| c.diff == 0)
@@ -127,7 +127,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     master.start();
     slave.start();
     let load = LoadGenerator::start(std::slice::from_ref(&master.address), SENDERS);
-    let admin = AdminClient::new(RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     let address = slave.address.clone();
     let copied = async || {
         let info = admin.broker_runtime_info(&address).await.ok()?;

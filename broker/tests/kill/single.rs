@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use harness::{eventually, free_port};
+use harness::{TIMEOUT, eventually, free_port};
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, LoadGenerator, check, message, place, read_all};
+use crate::common::load::{LoadGenerator, check, message, place, read_all};
 use crate::common::process::BrokerProcess;
 
 const SENDERS: u64 = 8;
@@ -56,7 +56,7 @@ async fn a_topic_that_an_acknowledged_send_made_is_there_after_a_kill() {
         let (conf, address) = conf_in(dir.path(), "ASYNC_FLUSH");
         let broker = BrokerProcess::start(&conf, None);
         let client = RemotingClient::default();
-        let response = client.invoke(&address, message("first"), CALL_LIMIT).await;
+        let response = client.invoke(&address, message("first"), TIMEOUT).await;
         let response = response.unwrap();
         assert!(place(&response).is_some(), "{:?}", response.remark);
         broker.kill();
@@ -97,7 +97,7 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
         message
             .ext_fields
             .insert("properties".to_owned(), properties);
-        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        let response = client.invoke(&address, message, TIMEOUT).await.unwrap();
         assert!(place(&response).is_some(), "{:?}", response.remark);
     }
     let arrived = async || {

@@ -9,8 +9,8 @@ use config::key::Redacted;
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::admin::{CleanControllerBrokerDataRequestHeader, SyncStateSet};
 use protocol::controller::{
-    ElectionReason, GroupState, MemberActivity, MemberAddresses, MemberHeartbeatResponse,
-    MemberReport,
+    ElectionReason, ElectionTimeout, GroupState, MemberActivity, MemberAddresses,
+    MemberHeartbeatResponse, MemberReport,
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::{Credentials, RemotingClient};
@@ -21,11 +21,15 @@ use crate::{TIMEOUT, config, registration};
 
 const GROUP: &str = "broker-a";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Limit of a wait that includes elections.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// No stall of a busy machine is this long. Tests that wait for a lease to end use the default.
+const LONG_ELECTION_TIMEOUT_MS: u32 = 40_000;
+
+fn admin_client(client: RemotingClient, name_server: impl Into<String>) -> AdminClient {
+    AdminClient::new(client, name_server).with_timeout(TIMEOUT)
+}
 
 async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(result) = attempt().await {
             return result;
@@ -103,6 +107,10 @@ impl Drop for TestPeer {
     }
 }
 
+fn default_timeout(config: &mut NamesrvConfig) {
+    config.election_timeout_ms = NamesrvConfig::default().election_timeout_ms;
+}
+
 struct TestController {
     peers: Vec<TestPeer>,
 }
@@ -127,6 +135,7 @@ impl TestController {
                 controller_d_leger_group: "group1".to_owned(),
                 controller_d_leger_peers: list.join(";"),
                 controller_d_leger_self_id: format!("n{k}"),
+                election_timeout_ms: LONG_ELECTION_TIMEOUT_MS.into(),
                 ..config(directory.path())
             };
             change(&mut config);
@@ -151,7 +160,7 @@ impl TestController {
 
     /// A client of one main port.
     fn admin(&self, peer: usize) -> AdminClient {
-        AdminClient::new(RemotingClient::default(), self.peers[peer].main_port())
+        admin_client(RemotingClient::default(), self.peers[peer].main_port())
     }
 
     /// The row of the group, from the leader.
@@ -190,7 +199,9 @@ struct TestMember {
 }
 
 impl TestMember {
-    fn new(id: u64, replicas: usize) -> Self {
+    /// It has the election timeout of the name servers.
+    fn new(controller: &TestController, id: u64, replicas: usize) -> Self {
+        let timeout_ms = controller.peers[0].config.election_timeout_ms;
         let report = MemberReport {
             cluster: "c".to_owned(),
             group: GROUP.to_owned(),
@@ -201,6 +212,7 @@ impl TestMember {
                 ..MemberAddresses::default()
             },
             replicas,
+            election_timeout: ElectionTimeout::from_millis(timeout_ms.try_into().unwrap()),
             is_trusted: true,
             may_lead: true,
             ..MemberReport::default()
@@ -267,7 +279,10 @@ async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mu
 
 /// Member 1 as master, and member 2 in sync.
 async fn pair(controller: &TestController) -> (TestMember, TestMember, GroupState) {
-    let (mut master, mut slave) = (TestMember::new(1, 2), TestMember::new(2, 2));
+    let (mut master, mut slave) = (
+        TestMember::new(controller, 1, 2),
+        TestMember::new(controller, 2, 2),
+    );
     eventually("the first election", async || {
         slave.beat(controller).await;
         master.beat(controller).await
@@ -303,7 +318,7 @@ async fn the_table_survives_the_loss_of_the_leader_and_a_restart_of_all() {
 
 #[tokio::test]
 async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
-    let controller = TestController::start(3).await;
+    let controller = TestController::start_with(3, default_timeout).await;
     let (mut master, mut slave, row) = pair(&controller).await;
     controller.await_copies(&row).await;
     let old = controller.leader().await;
@@ -388,7 +403,7 @@ async fn after_the_loss_of_all_volumes_rows_are_rebuilt_from_heartbeats() {
 
 #[tokio::test]
 async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
-    let mut controller = TestController::start(3).await;
+    let mut controller = TestController::start_with(3, default_timeout).await;
     let (mut master, _slave, _) = pair(&controller).await;
     let leader = controller.leader().await;
     for peer in (0..3).filter(|peer| *peer != leader) {
@@ -429,19 +444,17 @@ async fn heartbeats_write_nothing_and_a_closed_connection_counts_at_once() {
     }
     assert_eq!(peer.log(), log);
 
-    // A slow machine can only hide a fault here, by the timeout.
     let heard = Instant::now();
     master.beat(&controller).await;
     master.client.shutdown().await;
     let without_master = r#"rocketmq_controller_group_without_master{broker_name="broker-a"} 1"#;
-    let mut attempts = 0;
     eventually("the loss of the master", async || {
-        attempts += 1;
         slave.beat(&controller).await;
         peer.has_metric(without_master).then_some(())
     })
     .await;
-    assert!(attempts < 100, "noticed after {:?}", heard.elapsed());
+    let timeout = master.report.election_timeout.duration();
+    assert!(heard.elapsed() < timeout, "only the silence was noticed");
     slave.report.activity = MemberActivity::MasterRefused;
     let row = slave.beat(&controller).await.unwrap();
     assert_eq!(
@@ -480,7 +493,7 @@ async fn every_main_port_serves_administrators() {
     );
 
     // The port of a follower names the leader.
-    let direct = AdminClient::new(
+    let direct = admin_client(
         RemotingClient::default(),
         &controller.peers[follower].address,
     );
@@ -594,7 +607,7 @@ async fn with_an_account_only_its_owner_changes_anything() {
             security_token: None,
         })))
     };
-    let mut member = TestMember::new(1, 1);
+    let mut member = TestMember::new(&controller, 1, 1);
     member.client = signed_as("new", "hidden-new");
     assert_eq!(member.beat(&controller).await.unwrap().master, 1);
 
@@ -618,7 +631,7 @@ async fn with_an_account_only_its_owner_changes_anything() {
         }
     }
     let follower = &controller.peers[(controller.leader().await + 1) % 3];
-    let admin = AdminClient::new(signed_as("old", "hidden-old"), follower.main_port());
+    let admin = admin_client(signed_as("old", "hidden-old"), follower.main_port());
     eventually("a forwarded promotion", async || {
         member.beat(&controller).await;
         admin.promote(GROUP, Some(1), false).await.ok()

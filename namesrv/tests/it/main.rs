@@ -19,7 +19,8 @@ use protocol::body::{
 use protocol::{LanguageCode, RemotingCommand, request_code as request, response_code as response};
 use remoting::{ClientConfig, RemotingClient};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// Limit of every wait. Only a failing test reaches it, even on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct TestNameServer {
     server: NameServer,

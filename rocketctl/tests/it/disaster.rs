@@ -17,7 +17,7 @@ const USER: &str = "{apiVersion: rocketcluster.io/v1alpha1, kind: RocketUser, me
 
 fn spec(mode: &str, groups: i32) -> Value {
     json!({"mode": mode, "broker": {
-        "groups": groups, "config": {"mappedFileSizeCommitLog": 1 << 20},
+        "groups": groups, "config": {"mappedFileSizeCommitLog": 1 << 20, "electionTimeoutMs": LONG_ELECTION_TIMEOUT_MS},
         "backup": {"to": "s3://bucket", "every": "1s", "restoreWhenEmpty": true},
     }})
 }
@@ -151,6 +151,7 @@ fn await_backups(f: &LocalClusterFixture, messages: usize) {
 }
 
 fn restore_only_if_no_member_has_data(mut spec: Value) {
+    let _permit = harness::group_permit_blocking();
     spec["broker"]["config"]["flushCommitLogThoroughInterval"] = json!(0);
     let f = LocalClusterFixture::new();
     f.up(&f.file(&spec.to_string()), &[]);

@@ -87,11 +87,12 @@ fn succeeds(mut run: impl FnMut() -> Output) -> String {
 
 #[test]
 fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let spec = json!({
         "mode": "2m-2s-sync",
         "security": {"authentication": {}, "tls": {"mode": "Enforcing"}},
-        "broker": {"groups": 1, "failover": {}},
+        "broker": {"groups": 1, "failover": {}, "config": {"electionTimeoutMs": LONG_ELECTION_TIMEOUT_MS}},
     });
     f.up(&f.file(&spec.to_string()), &[]);
     succeeds(|| f.run(&["send", "-t", "orders", "-m", "x", "-q"]));
@@ -162,6 +163,7 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
 
 #[test]
 fn a_dledger_group_transfers_its_leadership_on_request() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let spec = json!({"mode": "dledger", "nameServer": {"replicas": 1}});
     f.up(&f.file(&spec.to_string()), &[]);
@@ -176,6 +178,7 @@ fn a_dledger_group_transfers_its_leadership_on_request() {
 
 #[test]
 fn fixed_roles_are_refused_with_the_remedy() {
+    let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
     let spec = json!({"mode": "single-master", "nameServer": {"replicas": 1}});
     f.up(&f.file(&spec.to_string()), &[]);

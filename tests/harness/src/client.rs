@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use admin::AdminClient;
 use broker::Broker;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,6 +14,16 @@ use remoting::{ClientConfig, HostResolver, RemotingClient};
 use serde_json::Value;
 
 use crate::wait::{TIMEOUT, eventually};
+
+/// A client for admin requests that waits for [`TIMEOUT`]. `name_servers` may be empty.
+pub fn admin_client(name_servers: impl Into<String>) -> AdminClient {
+    admin_client_on(RemotingClient::default(), name_servers)
+}
+
+/// [`admin_client`] with the connections and credentials of `client`.
+pub fn admin_client_on(client: RemotingClient, name_servers: impl Into<String>) -> AdminClient {
+    AdminClient::new(client, name_servers).with_timeout(TIMEOUT)
+}
 
 /// A client with its own connection. It keeps the broker's requests and answers them with
 /// `answers`.

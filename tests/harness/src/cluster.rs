@@ -9,6 +9,7 @@ use namesrv::{NameServer, NamesrvConfig};
 use protocol::RemotingCommand;
 use remoting::{ClientConfig, RemotingClient};
 
+use crate::client::admin_client_on;
 use crate::test_broker::start_broker;
 use crate::wait::{TIMEOUT, eventually};
 
@@ -67,8 +68,7 @@ impl TestCluster {
         change(&mut config);
         let broker = start_broker(config).await;
         let client = RemotingClient::new(ClientConfig::default());
-        let admin = AdminClient::new(client.clone(), name_server.address().to_string())
-            .with_timeout(TIMEOUT);
+        let admin = admin_client_on(client.clone(), name_server.address().to_string());
         let cluster = Self {
             name_server,
             broker,

@@ -4,6 +4,9 @@ use std::process::Command;
 
 use fastrand::Rng;
 
+/// The same as that of the property tests, in `.cargo/config.toml`.
+const DEFAULT_SEED: u64 = 4_907;
+
 /// A number from the environment, for manual runs.
 pub fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -13,9 +16,9 @@ pub fn env_number(name: &str) -> Option<u64> {
     )
 }
 
-/// A generator with a new seed, which is printed. `ROCKETCLUSTER_SEED` repeats a run.
+/// A generator with a fixed seed, or with that of `ROCKETCLUSTER_SEED`. The seed is printed.
 pub fn seeded_rng() -> Rng {
-    let seed = env_number("ROCKETCLUSTER_SEED").unwrap_or_else(|| fastrand::u64(..));
+    let seed = env_number("ROCKETCLUSTER_SEED").unwrap_or(DEFAULT_SEED);
     println!("ROCKETCLUSTER_SEED={seed}");
     Rng::with_seed(seed)
 }

@@ -9,15 +9,21 @@ mod client;
 mod clock;
 mod cluster;
 mod environment;
+mod groups;
 mod ports;
 pub mod proxy;
 mod test_broker;
 mod wait;
 
-pub use client::{RecordingClient, json_body, pull_request, request, send_request};
+pub use client::{
+    RecordingClient, admin_client, admin_client_on, json_body, pull_request, request, send_request,
+};
 pub use clock::AdjustableClock;
 pub use cluster::{TestCluster, broker_config, name_server, name_server_config};
 pub use environment::{env_number, run_in_child_process, seeded_rng};
+pub use groups::{
+    GroupPermit, GroupTimeouts, LONG_ELECTION_TIMEOUT_MS, group_permit, group_permit_blocking,
+};
 pub use ports::{free_port, free_ports};
 pub use test_broker::{
     TestBroker, TestBrokerBuilder, settled_log_end, small_config, spawn_broker, start_broker,

@@ -77,10 +77,7 @@ async fn after_boot_success_the_broker_is_registered_and_takes_a_message() {
     let (args, port) = (format!("-n {}", far.address()), free_port());
     let mut broker = start(home.path(), &args, port, "boot success").await;
 
-    let admin = AdminClient::new(
-        RemotingClient::new(ClientConfig::default()),
-        names.address().to_string(),
-    );
+    let admin = harness::admin_client(names.address().to_string());
     assert_eq!(
         admin.cluster_info().await.unwrap().broker_addr_table.len(),
         1

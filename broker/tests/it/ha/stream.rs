@@ -315,8 +315,8 @@ async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
             .unwrap();
         stream.write_all(&report.to_be_bytes()).await.unwrap();
         let mut header = [0; HEADER_BYTES];
-        let read = timeout(Duration::from_secs(5), stream.read_exact(&mut header));
-        read.await.ok()?.ok()?;
+        let read = timeout(harness::TIMEOUT, stream.read_exact(&mut header));
+        read.await.unwrap().ok()?;
         Some(u64::from_be_bytes(header[..8].try_into().unwrap()))
     };
     assert_eq!(first_position(0).await, Some(last_file));

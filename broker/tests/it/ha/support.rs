@@ -128,7 +128,7 @@ impl TestClient {
 
     /// The bodies in a queue of "T".
     pub(crate) async fn bodies(&self, queue: i32) -> Vec<String> {
-        let admin = admin::AdminClient::new(self.client.clone(), "");
+        let admin = harness::admin_client_on(self.client.clone(), "");
         let (mut bodies, mut offset) = (Vec::new(), 0);
         let max = admin.max_offset(&self.address, "T", queue).await.unwrap();
         while offset < max {

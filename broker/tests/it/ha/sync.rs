@@ -263,7 +263,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     })
     .await;
     TestClient::of(&master).sent("x", SUCCESS).await;
-    let admin = admin::AdminClient::new(remoting::RemotingClient::default(), "");
+    let admin = harness::admin_client("");
     let status = admin
         .ha_status(&master.state.node.listen_address().to_string())
         .await

@@ -1,10 +1,9 @@
-//! Expired lite topics in a dledger group that gets another leader. A busy machine can cause more
-//! elections, so each step is repeated at whichever member leads.
+//! Expired lite topics in a dledger group that gets another leader.
 
 use std::collections::BTreeSet;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
-use harness::{free_ports, small_config};
+use harness::{GroupTimeouts, free_ports, group_permit, small_config};
 
 use super::*;
 
@@ -26,7 +25,7 @@ async fn start_group(clock: &Arc<AdjustableClock>) -> Vec<TestBroker> {
             min_lite_ttl: 0,
             lite_ttl_check_interval: 1,
             lite_subscription_check_timeout_mills: 86_400_000,
-            ..small_config(directory.path())
+            ..GroupTimeouts::Long.applied_to(small_config(directory.path()))
         };
         let (settings, disk) = (BrokerSettings::new(config).unwrap(), store::RealDisk);
         let broker = Broker::start_on_disk(settings, Arc::clone(clock) as _, Arc::new(disk));
@@ -89,6 +88,7 @@ async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
+    let _permit = group_permit().await;
     let clock = Arc::new(AdjustableClock::default());
     let mut members = start_group(&clock).await;
     let parent =
