@@ -504,13 +504,14 @@ impl Broker {
         });
     }
 
-    /// Unregisters, serves pulls for a while, and writes everything to disk. Returns when all is
-    /// done.
+    /// Refuses sends, waits for the slaves, unregisters, serves pulls for a while, and writes
+    /// everything to disk. Returns when all is done.
     pub async fn shutdown(self: &Arc<Self>) {
         let state = &self.state;
         if !state.node.enter(BrokerLifecyclePhase::Draining) {
             return;
         }
+        let deadline = tokio::time::Instant::now() + state.node.settings.shutdown_grace_period;
         if self.context.group.get().is_some() {
             let context = Arc::clone(&self.context);
             let handed = tokio::task::spawn_blocking(move || {
@@ -521,15 +522,15 @@ impl Broker {
             });
             let _ = handed.await;
         }
-        self.ha.retire().await;
+        self.ha.wait_for_slaves(state, deadline).await;
         (state.clients.forwarding).set_last_master(state.node.is_master());
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
-        forward::drain(state).await;
+        forward::drain(state, deadline.into_std() + drain).await;
         let state_log = Arc::clone(&state.state_log);
         let _ = tokio::task::spawn_blocking(move || state_log.tick()).await;
-        self.ha.drained(state, drain).await;
+        self.ha.wait_for_slaves(state, deadline + drain).await;
         state.node.enter(BrokerLifecyclePhase::Stopped);
         state.acks.give_up_replicated();
         self.stop.cancel();

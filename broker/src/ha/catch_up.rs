@@ -10,9 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use admin::AdminClient;
+use broker_core::BrokerState;
 use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use config::broker::BrokerConfig;
 use futures::future::join_all;
+use remoting::RemotingClient;
 use store::{LastShutdown, MessageStore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -286,28 +288,38 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
     broker.node.role.set(role);
 }
 
+/// The addresses for clients of the slaves that any name server lists; `None` if none answers.
+pub(super) async fn registered_slaves(
+    broker: &BrokerState,
+    client: RemotingClient,
+) -> Option<BTreeSet<String>> {
+    let config = broker.node.config();
+    let admin = AdminClient::new(client, config.namesrv_addr.clone()).with_timeout(NAMESRV_TIMEOUT);
+    let name_servers = admin.name_server_addresses().await.ok()?;
+    let name_servers = Vec::from_iter(name_servers.iter().map(ToString::to_string));
+    let mut calls = Vec::new();
+    for name_server in &name_servers {
+        calls.push(admin.cluster_info_of(name_server));
+    }
+    let mut slaves: Option<BTreeSet<String>> = None;
+    for cluster in join_all(calls).await.into_iter().flatten() {
+        let group = cluster.broker_addr_table.get(&config.broker_name);
+        let members = group.into_iter().flat_map(|group| &group.broker_addrs);
+        let others = members.filter(|(id, address)| **id > 0 && **address != broker.node.address());
+        slaves
+            .get_or_insert_default()
+            .extend(others.map(|(_, address)| address.clone()));
+    }
+    slaves
+}
+
 /// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
 async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
-    let config = node.broker.node.config();
-    let admin = AdminClient::new(node.name_servers.clone(), config.namesrv_addr.clone())
-        .with_timeout(NAMESRV_TIMEOUT);
     let mut round = CatchUpPollResult::default();
-    let Ok(name_servers) = admin.name_server_addresses().await else {
+    let Some(slaves) = registered_slaves(&node.broker, node.name_servers.clone()).await else {
         return round;
     };
-    let mut slaves = BTreeSet::new();
-    for name_server in name_servers {
-        let Ok(cluster) = admin.cluster_info_of(&name_server.to_string()).await else {
-            continue;
-        };
-        round.told = true;
-        if let Some(group) = cluster.broker_addr_table.get(&config.broker_name) {
-            let others = group.broker_addrs.iter().filter(|(id, _)| **id > 0);
-            slaves.extend(others.map(|(_, address)| address.clone()));
-        }
-    }
-    slaves.remove(&node.broker.node.address());
-    round.slaves = slaves.len();
+    (round.told, round.slaves) = (true, slaves.len());
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
     let mut asked = JoinSet::new();
     for address in slaves {

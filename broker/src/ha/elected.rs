@@ -23,10 +23,7 @@ use super::peer::{self, HaPeerInfo};
 use super::protocol::{HaStreamStart, MemberHandshake};
 use super::{HaContext, slave};
 
-/// Limit of the wait until the slaves have all that a resigning master has appended. Requests are
-/// held meanwhile, and not for much longer.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of the checks during this wait, and during that for the first slaves of an epoch.
+/// Interval of the checks during a handover, and during the wait for the first slaves of an epoch.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Limit of the wait for the sync of the log.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -108,11 +105,20 @@ impl AssignmentTask<'_> {
         if broker.store.gate_is_open() {
             self.serve(epoch).await;
         }
-        while !wants_successor() {
-            self.unless_reassigned(failover.progressed.notified())
-                .await?;
+        loop {
+            while !wants_successor() {
+                self.unless_reassigned(failover.progressed.notified())
+                    .await?;
+            }
+            // Sends go on until the slaves are close, so a slave that is stuck holds up nobody.
+            let end = broker.store.written();
+            while wants_successor() && !failover.member().is_replicated(epoch, end) {
+                self.unless_reassigned(sleep(POLL_INTERVAL)).await?;
+            }
+            if wants_successor() {
+                return self.hand_over(epoch).await;
+            }
         }
-        self.hand_over(epoch).await
     }
 
     /// Drops a partial last record, syncs the log and then the epoch, and lets slaves connect.
@@ -163,7 +169,8 @@ impl AssignmentTask<'_> {
         });
     }
 
-    /// Takes no more requests, lets the slaves get the log with the last offsets, and resigns.
+    /// Takes no more requests, lets the slaves get the log with the last offsets, and resigns. A
+    /// slave that does not get it leaves the in-sync set first, so this member may be elected again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let (broker, failover) = (&self.node.broker, self.failover);
         tracing::info!(
@@ -183,11 +190,16 @@ impl AssignmentTask<'_> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let drained = self.unless_reassigned(timeout(DRAIN_TIMEOUT, drained));
+        // A disk that is full or hangs may never take the rest, which is not acknowledged then.
+        let limit = broker.node.settings.election_timeout.duration() / 2;
+        let drained = self.unless_reassigned(timeout(limit, drained));
         if drained.await?.is_err() {
-            tracing::warn!("the slaves did not get the end of the log before the handover");
+            tracing::warn!("the end of the log is not confirmed yet: the handover takes longer");
+            broker.store.close_gate();
         }
-        failover.resign(epoch);
+        while !failover.resign(epoch) {
+            self.unless_reassigned(sleep(POLL_INTERVAL)).await?;
+        }
         Some(())
     }
 

@@ -132,7 +132,7 @@ pub(super) async fn tick_loop(node: &HaContext) {
 /// Releases the responses that a change can affect: a slave reported its position, connected or
 /// disconnected.
 fn release_acks(node: &HaContext) {
-    let HaContext { broker, ha, .. } = node;
+    let broker = &node.broker;
     let rule = InSyncPolicy::new(&broker.node.config());
     if node.failover().is_none() && broker.replicas.evaluate(broker.store.written(), &rule) {
         broker.acks.release_replicated(
@@ -140,7 +140,6 @@ fn release_acks(node: &HaContext) {
             broker.replicas.replicated_position(),
         );
     }
-    ha.acked.notify_waiters();
 }
 
 async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
@@ -369,7 +368,6 @@ impl<'a> HaConnection<'a> {
             slaves.report(connection, position, written, now)
         };
         let (is_current, _) = failover.with_slaves(epoch, report).ok_or(EPOCH_ENDED)?;
-        self.node.ha.acked.notify_waiters();
         let replaced = || "the slave has opened another connection".to_owned();
         is_current.then_some(()).ok_or_else(replaced)
     }

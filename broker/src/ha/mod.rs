@@ -9,6 +9,7 @@
 //!   the position at which two logs differ.
 //! * `metrics`: both sides in `/metrics`.
 //! * `catch_up`: a master that starts first gets back from its slaves what it may have lost.
+//! * `shutdown`: a master that stops first waits for its slaves.
 //! * `failover`, `elected`, `member_status`: controller mode, in which the roles change.
 //!
 //! All of it runs on one thread with its own runtime, so that slow disks and busy connections never
@@ -25,6 +26,7 @@ pub mod metadata_sync;
 mod metrics;
 pub(crate) mod peer;
 pub mod protocol;
+mod shutdown;
 #[cfg(test)]
 pub(crate) mod simulation;
 mod slave;
@@ -63,7 +65,6 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub struct HaService {
     wake: CommitLogGrowthNotifier,
-    acked: Notify,
     /// Limit of reads from disk for slaves that are far behind.
     budget: Mutex<master::HaDiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
@@ -120,38 +121,9 @@ impl HaService {
         }
     }
 
-    /// Lets an elected master that stops hand over to another member.
-    pub(crate) async fn retire(&self) {
-        if let Some(failover) = &self.failover {
-            failover.retire().await;
-        }
-    }
-
     /// Called when a watermark of the store has moved.
     pub(crate) fn log_moved(&self) {
         self.wake.raise();
-    }
-
-    /// Waits until every connected slave has the whole log, for at most `limit`.
-    pub(crate) async fn drained(&self, broker: &BrokerState, limit: Duration) {
-        if broker.node.role.current().role != ReplicaRole::Master {
-            return;
-        }
-        let all = async {
-            loop {
-                let acked = self.acked.notified();
-                let end = broker.store.written();
-                let behind =
-                    |r: &Arc<replicas::SlaveReplica>| r.acked.load(Ordering::Acquire) < end;
-                if !broker.replicas.list().iter().any(behind) {
-                    return;
-                }
-                acked.await;
-            }
-        };
-        if tokio::time::timeout(limit, all).await.is_err() {
-            tracing::warn!("a slave did not have the whole log when the broker stopped");
-        }
     }
 
     /// Ends the thread and waits for it. After that, no more data of a master reaches the store.

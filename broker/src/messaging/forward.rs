@@ -474,7 +474,8 @@ pub(crate) fn is_poll(code: i32) -> bool {
 
 /// For a member that stops: forwards until clients have found the master themselves, and then
 /// answers what is open. A client whose request is lost with its connection may wait for 30 s.
-pub(crate) async fn drain(broker: &BrokerState) {
+/// It forwards nothing new after `deadline`.
+pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
     if broker.node.role.current().term == 0 {
         return;
     }
@@ -482,7 +483,7 @@ pub(crate) async fn drain(broker: &BrokerState) {
         &broker.clients.forwarding,
         broker.node.settings.shutdown_drain,
     );
-    let until = Instant::now() + (quiet * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH);
+    let until = deadline.min(Instant::now() + (quiet * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH));
     while Instant::now() < until
         && broker.node.open_connections() > 0
         && !forwarding.is_idle(quiet, Instant::now())

@@ -17,4 +17,6 @@ mod group;
 mod member;
 #[path = "../common/ordered_producer.rs"]
 mod ordered_producer;
+#[cfg(target_os = "linux")]
+mod planned; // needs the address 127.0.0.2
 mod state;

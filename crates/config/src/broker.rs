@@ -228,6 +228,7 @@ keys! {
     AtStart "memoryBudgetBytes" memory_budget_bytes: i64 = 0 => 0..=1 << 40, "memory for the requests and unsent responses of all ports; 0: a quarter of the container's memory limit, or 64 MiB without one (RocketCluster's own key)";
     AtStart "workerThreads" worker_threads: i32 = 0 => 0..=1024, "threads that serve connections; 0: one for each core (RocketCluster's own key)";
     AtStart "shutdownDrainMs" shutdown_drain_ms: i32 = 2_000 => 0..=600_000, "ms for which a stopping broker serves pulls after it has unregistered (RocketCluster's own key)";
+    AtStart "shutdownGracePeriodMs" shutdown_grace_period_ms: i32 = 50_000 => 0..=3_600_000, "most ms for which a stopping master refuses sends and waits until its running slaves have all messages; give its process this time, shutdownDrainMs and 10 s before it is killed (RocketCluster's own key)";
     AtStart "configBlackList" config_black_list: String = "configBlackList;brokerConfigPath".to_owned(), "keys that request 25 refuses";
 
     AtStart "enableDLegerCommitLog" enable_dleger_commit_log: bool = false, "the broker is a member of a dledger group, which elects its master; brokerRole, brokerId and storePathCommitLog then have no effect";

@@ -275,11 +275,20 @@ impl GroupMember {
         marks.is_some_and(|marks| marks.confirm == u64::MAX || marks.lease_until > Some(time))
     }
 
+    /// Whether every member that could be elected after this epoch has the log up to `end`.
+    pub fn is_replicated(&mut self, epoch: u64, end: u64) -> bool {
+        (self.tracker(epoch)).is_some_and(|tracker| tracker.marks(1).confirm >= end)
+    }
+
     /// Ends the leadership of this epoch for good, so that the controller elects another master.
-    pub fn resign(&mut self, epoch: u64) {
-        if self.assignment() == Assignment::Lead(epoch) {
+    /// The master has acknowledged nothing behind `end`, and will not. Returns false, and goes on
+    /// leading, while a member that could be elected lacks a part of that.
+    pub fn resign(&mut self, epoch: u64, end: u64) -> bool {
+        let is_replicated = self.is_replicated(epoch, end);
+        if is_replicated {
             (self.report.activity, self.tracker) = (MemberActivity::Resigned, None);
         }
+        is_replicated
     }
 
     /// Up to where this log is equal to the master's. `None` if it comes from elsewhere, where the

@@ -120,6 +120,9 @@ impl BrokerSettings {
             shutdown_drain: Duration::from_millis(
                 u64::try_from(config.shutdown_drain_ms).unwrap_or(0),
             ),
+            shutdown_grace_period: Duration::from_millis(
+                config.shutdown_grace_period_ms.unsigned_abs().into(),
+            ),
             election_timeout: ElectionTimeout::from_millis(
                 config.election_timeout_ms.unsigned_abs(),
             ),
@@ -510,6 +513,8 @@ pub struct BrokerSettings {
     pub delete_when: Vec<u8>,
     /// How long pulls are served after the broker has unregistered.
     pub shutdown_drain: Duration,
+    /// How long a master that stops waits for its slaves.
+    pub shutdown_grace_period: Duration,
     /// `electionTimeoutMs`.
     pub election_timeout: ElectionTimeout,
     /// The memory limit of the process in bytes, if it has one.

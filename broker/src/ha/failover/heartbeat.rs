@@ -1,5 +1,6 @@
 //! The member's heartbeats to the controller.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use broker_core::node::BrokerLifecyclePhase;
@@ -38,7 +39,9 @@ pub(super) async fn run(failover: &Failover) {
                 let keeps_master = !may_lead && response.successor.is_none();
                 (failover.member()).accept(&report, response, sent_at, answered_at);
                 failover.shared().set_controller_contact(Ok(answered_at));
-                failover.has_no_successor.send_replace(keeps_master);
+                failover
+                    .has_no_successor
+                    .store(keeps_master, Ordering::Release);
             }
             Err(reason) => {
                 if clock.monotonic() - answered_at > QUIET_OUTAGE
@@ -47,7 +50,9 @@ pub(super) async fn run(failover: &Failover) {
                     tracing::warn!(reason, "no master can be elected without the controller");
                 }
                 failover.shared().set_controller_contact(Err(reason));
-                failover.has_no_successor.send_replace(!may_lead);
+                failover
+                    .has_no_successor
+                    .store(!may_lead, Ordering::Release);
             }
         }
         failover.refresh();

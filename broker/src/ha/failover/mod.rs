@@ -10,6 +10,7 @@ mod heartbeat;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
@@ -22,14 +23,11 @@ use parking_lot::{Mutex, MutexGuard};
 use protocol::controller::{MemberActivity, MemberAddresses, MemberReport};
 use remoting::{LogThrottle, RemotingClient};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use self::files::MemberFileContent;
 pub(crate) use self::files::MemberFiles;
 use super::divergence::blocking;
-
-/// Limit of the wait of a stopping master for its successor's election.
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The running part of a member.
 pub(crate) struct Failover {
@@ -44,7 +42,7 @@ pub(crate) struct Failover {
     /// Notified after heartbeats and reports of slaves.
     pub(super) progressed: Notify,
     /// This member may not lead, and the controller has named nobody to take over.
-    has_no_successor: watch::Sender<bool>,
+    has_no_successor: AtomicBool,
     wants_heartbeat: Notify,
 }
 
@@ -87,7 +85,7 @@ impl Failover {
             files: Arc::new(Mutex::new(files)),
             assignment: watch::Sender::default(),
             progressed: Notify::new(),
-            has_no_successor: watch::Sender::new(false),
+            has_no_successor: AtomicBool::new(false),
             wants_heartbeat: Notify::new(),
         }))
     }
@@ -125,11 +123,17 @@ impl Failover {
         self.wants_heartbeat.notify_one();
     }
 
-    /// Ends the leadership of this epoch.
-    pub(super) fn resign(&self, epoch: u64) {
-        self.member().resign(epoch);
+    /// Ends the leadership of this epoch, unless a member that could be elected lacks a part of what
+    /// is written. Returns whether it has ended.
+    pub(super) fn resign(&self, epoch: u64) -> bool {
+        // Without the lease, nothing that is written after this check is acknowledged.
+        self.broker.replicas.set_marks(0, None, true);
+        let has_resigned = self.member().resign(epoch, self.broker.store.written());
         self.refresh();
-        self.report_now();
+        if has_resigned {
+            self.report_now();
+        }
+        has_resigned
     }
 
     /// On a slave: takes the confirm mark of the master of this epoch.
@@ -264,24 +268,13 @@ impl Failover {
         Some(confirm.min(self.broker.store.written()))
     }
 
-    /// For a broker that stops: waits until another member is elected, unless there is none.
-    pub(super) async fn retire(&self) {
-        let mut assignment = self.assignment.subscribe();
-        let mut has_no_successor = self.has_no_successor.subscribe();
-        if !matches!(*assignment.borrow(), Assignment::Lead(_)) {
-            return;
-        }
-        self.report_now();
-        let is_following = |now: &Assignment| matches!(now, Assignment::Follow(..));
-        let handed_over = async {
-            tokio::select! {
-                _ = assignment.wait_for(is_following) => {}
-                _ = has_no_successor.wait_for(|none| *none && self.broker.node.is_master()) => {}
-            }
-        };
-        if timeout(RETIRE_TIMEOUT, handed_over).await.is_err() {
-            tracing::warn!("no other member was elected before this master stopped");
-        }
+    /// On a master that stops: whether the controller may still name a successor. A slave that is
+    /// about to join the in-sync set will be one.
+    pub(super) fn expects_successor(&self) -> bool {
+        let is_joining = |slave: &Arc<_>| !super::is_in_sync(&self.broker, slave);
+        let has_controller = self.shared.controller_error(self.now()).is_none();
+        has_controller && self.broker.replicas.list().iter().any(is_joining)
+            || !self.has_no_successor.load(Ordering::Acquire)
     }
 }
 

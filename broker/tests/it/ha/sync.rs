@@ -235,7 +235,7 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
         c.slave_timeout = 60_000;
-        c.shutdown_drain_ms = 100;
+        c.shutdown_grace_period_ms = 100;
     })
     .await;
     let slave = FakeSlave::follow(&master, Duration::ZERO).await;

@@ -11,7 +11,8 @@ use controller::member::{Assignment, GroupMember, StoredMemberState};
 use controller::table::{GroupChange, GroupTable};
 use fastrand::Rng;
 use protocol::controller::{
-    ElectionReason, GroupState, MemberAddresses, MemberHeartbeatResponse, MemberId, MemberReport,
+    ElectionReason, GroupState, MemberActivity, MemberAddresses, MemberHeartbeatResponse, MemberId,
+    MemberReport,
 };
 
 pub(crate) const STEP: Duration = Duration::from_millis(100);
@@ -74,6 +75,8 @@ pub(crate) struct Process {
     pub(crate) may_lead: bool,
     /// Positions of messages whose sends wait.
     pending: VecDeque<u64>,
+    /// The position behind the last message that it has acknowledged in its epoch.
+    acknowledged_end: u64,
 }
 
 /// The replication connection of a slave, with what is on its way in both directions.
@@ -218,6 +221,7 @@ impl World {
             is_frozen: false,
             may_lead: true,
             pending: VecDeque::new(),
+            acknowledged_end: 0,
         });
     }
 
@@ -407,6 +411,7 @@ impl World {
         let assignment = process.member.assignment();
         if assignment != process.assignment {
             process.pending.clear();
+            process.acknowledged_end = 0;
             (process.assignment, process.is_serving) = (assignment.clone(), false);
             self.streams.retain(|s| s.slave_session != process.session);
             if let Assignment::Lead(epoch) = assignment {
@@ -514,10 +519,16 @@ impl World {
                 break;
             }
             self.acknowledged += 1;
+            process.acknowledged_end = position + 1;
             process.pending.pop_front();
         }
-        if must_resign && (confirm == log.len() as u64 || self.rng.u8(..5) == 0) {
-            process.member.resign(epoch);
+        if must_resign {
+            process.member.resign(epoch, log.len() as u64);
+        }
+        if process.member.last_report().activity == MemberActivity::Resigned && !is_deposed {
+            // A planned change also keeps what an asynchronous master has acknowledged.
+            let acknowledged = 0..process.acknowledged_end;
+            (self.promised).extend(acknowledged.map(|at| (at, log[at as usize])));
         }
     }
 

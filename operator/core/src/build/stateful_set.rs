@@ -23,9 +23,25 @@ use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
 /// Seconds that a name server has for its stop; it only closes connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
-/// Seconds that a broker has for its stop in addition to `shutdownDrainMs`: it refuses sends until
-/// none arrive, unregisters, and flushes.
-const BROKER_GRACE_EXTRA_SECONDS: i64 = 60;
+/// Seconds that a broker has to unregister and flush, after `shutdownGracePeriodMs` and
+/// `shutdownDrainMs`.
+const BROKER_GRACE_EXTRA_SECONDS: i64 = 10;
+
+/// The grace period of a broker's pod.
+fn broker_grace_seconds(cluster: &ValidatedClusterSpec) -> i64 {
+    let spec = &cluster.broker;
+    let configured = spec.config.get("shutdownGracePeriodMs");
+    let for_slaves = configured.and_then(|ms| ms.trim().parse().ok());
+    let default = || {
+        ::config::broker::BrokerConfig::default()
+            .shutdown_grace_period_ms
+            .unsigned_abs()
+    };
+    let seconds = |ms: u32| i64::from(ms.div_ceil(1_000));
+    seconds(for_slaves.unwrap_or_else(default))
+        + seconds(spec.shutdown_drain_ms)
+        + BROKER_GRACE_EXTRA_SECONDS
+}
 
 pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
     let spec = &cluster.name_server;
@@ -83,8 +99,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         args: arguments(cluster),
         image: &spec.image,
         ports: &ports,
-        grace_seconds: i64::from(spec.shutdown_drain_ms.div_ceil(1_000))
-            + BROKER_GRACE_EXTRA_SECONDS,
+        grace_seconds: broker_grace_seconds(cluster),
         resources: spec
             .resources
             .clone()

@@ -365,6 +365,7 @@ fn the_grace_period_follows_the_drain() {
     };
     assert_eq!(grace(json!({})), 62);
     assert_eq!(grace(json!({"shutdownDrainMs": 30_001})), 91);
+    assert_eq!(grace(json!({"shutdownGracePeriodMs": 300_000})), 312);
 }
 
 #[test]

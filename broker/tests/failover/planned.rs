@@ -1,0 +1,179 @@
+//! Planned changes of an asynchronous pair whose slave is behind.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use harness::eventually;
+use harness::proxy::FaultProxy;
+use protocol::response_code;
+use rustix::process::Signal;
+
+use crate::common::load::{AcknowledgedMessages, check, message, place, read_all};
+use crate::group::{ASYNC, FailoverGroup, GROUP};
+
+/// Long enough that a change begins while the slave is in sync, and short enough that the slave
+/// leaves the set during the test.
+const ELECTION_TIMEOUT: &str = "electionTimeoutMs=4000\n";
+/// Least time for which a test watches a master that must not end; several times its
+/// `shutdownDrainMs`.
+const WATCH_TIME: Duration = Duration::from_millis(1_500);
+
+/// Two members that reach each other through proxies.
+struct ProxiedPair {
+    group: FailoverGroup,
+    /// The proxy of each member's replication port.
+    replication: Vec<FaultProxy>,
+    _main: Vec<FaultProxy>,
+}
+
+impl ProxiedPair {
+    /// `own` has further keys for each member.
+    async fn start(dir: &Path, own: [&str; 2]) -> Self {
+        let config = format!("{ASYNC}brokerIP2=127.0.0.2\n");
+        let mut group = FailoverGroup::prepare(dir, 2, &config).await;
+        let (mut main, mut replication) = (Vec::new(), Vec::new());
+        for (member, own) in group.members.iter().zip(own) {
+            let conf = fs::read_to_string(&member.conf).unwrap();
+            fs::write(&member.conf, conf + own).unwrap();
+            let address: SocketAddr = member.address.parse().unwrap();
+            for (proxies, port) in [
+                (&mut main, address.port()),
+                (&mut replication, address.port() + 1),
+            ] {
+                let proxy = FaultProxy::start_at(
+                    ([127, 0, 0, 2], port).into(),
+                    (address.ip(), port).into(),
+                );
+                proxies.push(proxy.await.unwrap());
+            }
+        }
+        group.start_all();
+        Self {
+            group,
+            replication,
+            _main: main,
+        }
+    }
+
+    /// Holds the replication, and sends messages that only the master gets.
+    async fn outrun_slave(&self, master: usize) -> AcknowledgedMessages {
+        let (client, mut acknowledged) = (self.group.client(master), AcknowledgedMessages::new());
+        for number in 0..50 {
+            let body = number.to_string();
+            let response = client.send(message(&body)).await;
+            acknowledged.insert(body, place(&response).expect("an acknowledgement"));
+            if number == 0 {
+                // The new topic has waited for the slave.
+                self.replication[master].partition();
+            }
+        }
+        acknowledged
+    }
+
+    /// Waits until the controller has removed the slave from the set, or has elected it.
+    async fn until_decided(&self, master: usize) {
+        eventually("the controller's decision", async || {
+            let groups = self.group.admin.controller_groups().await.unwrap();
+            let state = groups[0].state.as_ref().unwrap();
+            assert_eq!(state.master, master as u64 + 1, "{state:?}");
+            state.in_sync.len() == 1
+        })
+        .await;
+    }
+
+    /// Checks that a master that was told to stop refuses sends and stays, also when its slave has
+    /// lost its connection. Then lets the slave catch up.
+    async fn stays_until_healed(&mut self, master: usize) {
+        for is_connected in [true, false] {
+            if !is_connected {
+                self.replication[master].drop_connections();
+            }
+            let began = Instant::now();
+            eventually("the end of the watch", async || {
+                assert!(!self.group.members[master].has_ended());
+                began.elapsed() > WATCH_TIME
+            })
+            .await;
+        }
+        let refused = self.group.client(master).send(message("late")).await;
+        assert_eq!(refused.code, response_code::SERVICE_NOT_AVAILABLE);
+        self.replication[master].heal();
+        eventually("it ends", async || self.group.members[master].has_ended()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slave_is_promoted_only_when_it_has_every_acknowledged_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let pair = ProxiedPair::start(dir.path(), [ELECTION_TIMEOUT; 2]).await;
+    let master = pair.group.settled().await;
+    let acknowledged = pair.outrun_slave(master).await;
+    let promote = async || {
+        pair.group
+            .admin
+            .promote(GROUP, Some(2 - master as u64), false)
+            .await
+    };
+    let heal = async {
+        pair.until_decided(master).await;
+        // The change that has not happened costs no send.
+        assert!(
+            pair.group
+                .client(master)
+                .send(message("meanwhile"))
+                .await
+                .is_success()
+        );
+        pair.replication[master].heal();
+    };
+    tokio::join!(eventually("the switchover", promote), heal);
+    assert_eq!(pair.group.settled().await, 1 - master);
+    pair.group.check(&acknowledged).await;
+    pair.group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_elected_master_that_stops_waits_for_its_slave_and_hands_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut pair = ProxiedPair::start(dir.path(), [ELECTION_TIMEOUT; 2]).await;
+    let master = pair.group.settled().await;
+    let acknowledged = pair.outrun_slave(master).await;
+    pair.group.members[master].signal(Signal::TERM);
+    pair.until_decided(master).await;
+    pair.stays_until_healed(master).await;
+    let (next, _) = pair.group.in_sync(&[1 - master]).await;
+    let found = read_all(&pair.group.members[next].address).await;
+    check("the next master", &acknowledged, &found);
+    pair.group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_with_a_fixed_role_that_stops_waits_for_its_slave() {
+    let dir = tempfile::tempdir().unwrap();
+    let roles = [
+        "enableControllerMode=false\nbrokerId=0\n",
+        "enableControllerMode=false\nbrokerRole=SLAVE\n",
+    ];
+    let mut pair = ProxiedPair::start(dir.path(), roles).await;
+    let [master, slave] = [0, 1].map(|at| pair.group.members[at].address.clone());
+    eventually("a slave that follows and is registered", async || {
+        let admin = &pair.group.admin;
+        let groups = admin.cluster_info().await.unwrap().broker_addr_table;
+        groups
+            .get(GROUP)
+            .is_some_and(|group| group.broker_addrs.len() == 2)
+            && admin.ha_status(&master).await.unwrap().in_sync_slave_nums == 1
+    })
+    .await;
+    let acknowledged = pair.outrun_slave(0).await;
+    pair.group.members[0].signal(Signal::TERM);
+    pair.stays_until_healed(0).await;
+    let found = eventually("the slave's queues", async || {
+        Some(read_all(&slave).await).filter(|found| found.len() >= acknowledged.len())
+    })
+    .await;
+    check("the slave", &acknowledged, &found);
+    pair.group.end().await;
+}
