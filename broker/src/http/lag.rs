@@ -10,6 +10,7 @@ use broker_core::pop::queue::QueuePopLeases;
 use broker_core::pop::{PopQueueId, PopTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
+use crate::messaging::group_topics::GroupTopics;
 use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
@@ -38,10 +39,7 @@ pub(super) struct ConsumerLag {
 pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
-        let mut topics = match broker.clients.consumers.group(&group) {
-            Some(members) => members.subscriptions().into_keys().collect(),
-            None => broker.metadata.offsets.topics_of_group(&group),
-        };
+        let mut topics = GroupTopics::of(broker, &group).all();
         topics.extend(bound_parent(broker, &group));
         let topics = topics.into_iter().filter(|topic| {
             !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && !store::is_light_queue(topic)

@@ -7,6 +7,7 @@ pub(crate) mod compaction;
 pub(crate) mod end_transaction;
 pub(crate) mod forward;
 pub mod group_commit;
+pub(crate) mod group_topics;
 pub(crate) mod half_queue;
 pub(crate) mod inner;
 pub(crate) mod leases;

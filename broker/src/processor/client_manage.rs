@@ -122,6 +122,12 @@ fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: Clien
         }
     }
     let registration = broker.clients.consumers.register(data, info);
+    if registration.may_read_less {
+        broker
+            .metadata
+            .offsets
+            .clear_active_topics(&data.group_name);
+    }
     if registration.changed && group.notify_consumer_ids_changed_enable {
         notify_members(broker, &data.group_name);
     }

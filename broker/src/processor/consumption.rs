@@ -14,7 +14,8 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
-use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
+use crate::messaging::group_topics::GroupTopics;
+use crate::messaging::lite_lag::{LiteGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
@@ -31,8 +32,9 @@ pub(crate) fn get_consume_stats(
         request.text_or_blank("topic"),
         request.text_or_blank("topicList"),
     );
+    let read = GroupTopics::of(broker, group);
     let topics: BTreeSet<String> = match asked {
-        ("", "") => broker.metadata.offsets.topics_of_group(group),
+        ("", "") => read.committed(),
         ("", list) => list
             .split(TOPIC_LIST_SEPARATOR)
             .filter(|name| !name.is_empty())
@@ -50,8 +52,8 @@ pub(crate) fn get_consume_stats(
         stats.consume_tps = broker.node.stats.group_tps(&lag.parent, group);
         stats.lite_lag_top_k = lag.top_by_count;
     }
-    for name in topics {
-        let Some(topic) = subscribed_topic(broker, group, &name) else {
+    for name in topics.iter().filter(|name| read.reads(name)) {
+        let Some(topic) = broker.metadata.topics.get(name) else {
             continue;
         };
         add_consume_stats(
@@ -77,8 +79,8 @@ pub(crate) fn get_broker_consume_stats(
     };
     for group in broker.metadata.groups.names() {
         let mut of_group = Vec::new();
-        for name in broker.metadata.offsets.topics_of_group(&group) {
-            let Some(topic) = subscribed_topic(broker, &group, &name) else {
+        for name in GroupTopics::of(broker, &group).committed() {
+            let Some(topic) = broker.metadata.topics.get(&name) else {
                 continue;
             };
             if only_ordered && !topic.config.order {
@@ -103,22 +105,6 @@ pub(crate) fn get_broker_consume_stats(
             .push(BTreeMap::from([(group, of_group)]));
     }
     ok_keyed(request, &list)
-}
-
-/// Returns the topic, or `None` if the group is online but not subscribed to it; its offsets for
-/// this topic are then obsolete. A group of lite consumers does not read its parent's queues.
-pub(super) fn subscribed_topic(
-    broker: &BrokerState,
-    group: &str,
-    name: &str,
-) -> Option<Arc<Topic>> {
-    let topic = broker.metadata.topics.get(name)?;
-    let is_leftover = broker
-        .clients
-        .consumers
-        .group(group)
-        .is_some_and(|members| members.subscription(name).is_none());
-    (!is_leftover && !is_parent_of(broker, group, name)).then_some(topic)
 }
 
 fn add_consume_stats(
@@ -323,10 +309,11 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
         "" => broker.metadata.offsets.topics_of_group(source),
         topic => BTreeSet::from([topic.to_owned()]),
     };
+    let read = GroupTopics::of(broker, source);
     for topic in topics {
         if broker.metadata.topics.get(&topic).is_none() {
             tracing::warn!(topic, "clone offsets: no such topic");
-        } else if !request.flag("offline") && subscribed_topic(broker, source, &topic).is_none() {
+        } else if !request.flag("offline") && !read.reads(&topic) {
             tracing::warn!(
                 topic,
                 group = source,

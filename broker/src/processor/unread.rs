@@ -7,14 +7,13 @@ use std::sync::Arc;
 use broker_core::BrokerState;
 use broker_core::metadata::subscription::is_system_group;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, Topic};
-use broker_core::pop::PopTopicKind;
 use protocol::body::{UnreadByGroup, UnreadMessages};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, lite};
 
-use super::consumption::subscribed_topic;
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
-use crate::messaging::lite_lag::{LiteGroupLag, is_parent_of, unclaimed_messages};
+use crate::messaging::group_topics::{GroupTopics, popped_topic};
+use crate::messaging::lite_lag::{LiteGroupLag, unclaimed_messages};
 
 /// Opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
@@ -44,22 +43,15 @@ pub(crate) fn get_unread_messages(
 
 type TopicsByGroup = BTreeMap<String, BTreeSet<String>>;
 
-/// The topics that each consumer group reads: those with committed offsets, those that its members
-/// have subscribed to, and its retry topic. Groups of tools and brokers read nothing that anybody
-/// waits for.
+/// The topics that each consumer group reads, also retry topics in which it has no offset yet.
+/// Groups of tools and brokers read nothing that anybody waits for.
 fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
+    let mut groups = BTreeSet::from_iter(broker.metadata.groups.names());
+    groups.extend(broker.clients.consumers.all().into_keys());
     let mut reading = TopicsByGroup::new();
-    for group in broker.metadata.groups.names() {
-        let topics = broker.metadata.offsets.topics_of_group(&group);
-        reading.entry(group).or_default().extend(topics);
-    }
-    for (group, members) in broker.clients.consumers.all() {
-        let topics = members.subscriptions().into_keys();
-        reading.entry(group).or_default().extend(topics);
-    }
-    // Its lite topics stand for the parent of a group.
-    for (group, topics) in &mut reading {
-        topics.retain(|topic| !is_parent_of(broker, group, topic));
+    for group in groups {
+        let topics = GroupTopics::of(broker, &group).all();
+        reading.insert(group, topics);
     }
     let known: BTreeSet<String> = reading.values().flatten().cloned().collect();
     for topic in broker.metadata.topics.table().iter() {
@@ -67,37 +59,20 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
         if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
             && (!known.contains(name) || reading.contains_key(rest))
         {
-            let pops = |group: &&String| original(broker, group, name).is_some();
+            let pops = |group: &&String| popped_topic(broker, group, name).is_some();
             let group = if reading.contains_key(rest) {
                 rest
             } else {
                 reading.keys().find(pops).map_or(rest, String::as_str)
             };
-            let topics = reading.entry(group.to_owned()).or_default();
-            topics.insert(name.to_owned());
+            if GroupTopics::of(broker, group).reads(name) {
+                let topics = reading.entry(group.to_owned()).or_default();
+                topics.insert(name.to_owned());
+            }
         }
     }
     reading.retain(|group, _| !is_system_group(group));
     reading
-}
-
-/// The topic whose popped messages this group retries from this retry topic.
-fn original<'a>(broker: &BrokerState, group: &str, retries: &'a str) -> Option<&'a str> {
-    [PopTopicKind::Retry, PopTopicKind::RetryV2]
-        .into_iter()
-        .filter_map(|source| source.original(group, retries))
-        .find(|topic| broker.metadata.topics.get(topic).is_some())
-}
-
-/// A topic that the group reads. Nobody subscribes to the retries of popped messages: they come
-/// with their topic.
-fn topic_of(broker: &BrokerState, group: &str, name: &str) -> Option<Arc<Topic>> {
-    match original(broker, group, name) {
-        Some(popped) => {
-            subscribed_topic(broker, group, popped).and_then(|_| broker.metadata.topics.get(name))
-        }
-        None => subscribed_topic(broker, group, name),
-    }
 }
 
 fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup> {
@@ -109,9 +84,9 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup
             continue;
         }
         let topics = topics.iter();
-        let subscribed = topics.filter_map(|topic| topic_of(broker, group, topic));
+        let topics = topics.filter_map(|topic| broker.metadata.topics.get(topic));
         let lite = LiteGroupLag::of(broker, group, 0).map(|lag| lag.messages);
-        let messages = subscribed
+        let messages = topics
             .map(|topic| unread_of(broker, group, &topic))
             .chain(lite)
             .sum();
@@ -126,23 +101,19 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup
     unread
 }
 
-/// Messages that were popped count until they are acknowledged, because the committed offset stays
-/// before them.
+/// Messages that were pulled or popped count until the committed offset has passed them.
 fn unread_of(broker: &BrokerState, group: &str, topic: &Topic) -> i64 {
     let (offsets, name) = (&broker.metadata.offsets, topic.name());
     let of_queue = |queue_id| {
         let (min, max) = range(broker, name, queue_id);
-        let committed = offsets.query(group, name, queue_id);
-        // A group that starts at the end of a queue commits nothing until the first message
-        // arrives.
-        let read = committed.or_else(|| offsets.query_pull_offset(group, name, queue_id));
+        let read = offsets.query(group, name, queue_id);
         (max - read.unwrap_or(min).max(min)).max(0)
     };
     queues(topic).map(of_queue).sum()
 }
 
-/// Topics with messages that nobody reads. In a compacted topic, they are a state that later
-/// consumers need.
+/// Topics with messages that nobody reads, without those that all former readers have read. In a
+/// compacted topic, they are a state that later consumers need.
 fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<String, i64> {
     let read: BTreeSet<&String> = reading.values().flatten().collect();
     let (topics, mut unread) = (&broker.metadata.topics, BTreeMap::new());
@@ -158,7 +129,11 @@ fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<Str
         let messages = if lite::is_parent(&topic.config.attributes) {
             unclaimed_messages(broker, &name)
         } else {
-            queues(topic).map(count).sum()
+            let former = broker.metadata.offsets.groups_of_topic(&name);
+            let former = former.iter().filter(|group| !is_system_group(group));
+            let left = former.map(|group| unread_of(broker, group, topic)).max();
+            let left = left.filter(|_| !topic.is_compacted);
+            left.unwrap_or_else(|| queues(topic).map(count).sum())
         };
         if messages > 0 {
             unread.insert(name, messages);

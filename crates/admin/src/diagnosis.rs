@@ -212,7 +212,9 @@ fn unread(
     let Some(reports) = reports.filter(|reports| !reports.is_empty()) else {
         return Vec::new();
     };
-    if evidence.model == Some(MessageModel::Broadcasting) {
+    // A member that is given its queues with `assign()` reports neither them nor a subscription.
+    let assigns = |info: &&ConsumerRunningInfo| info.subscription_set.is_empty();
+    if evidence.model == Some(MessageModel::Broadcasting) || reports.iter().any(assigns) {
         return Vec::new();
     }
     let queues_of = |info: &ConsumerRunningInfo| {
@@ -397,6 +399,7 @@ mod tests {
     fn who_reads_what() {
         let queues = [queue(0, 5, None), queue(1, 0, None)];
         assert_eq!(reasons(&[], &queues), ["noMember"]);
+        assert!(reasons(&[("c1", Some(ConsumerRunningInfo::default()))], &queues).is_empty());
         assert!(reasons(&[("c1", Some(member(&[0, 1], "*")))], &queues).is_empty());
         assert_eq!(
             reasons(&[("c1", Some(member(&[0], "*")))], &queues),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use super::ClientChannelInfo;
 
@@ -26,6 +27,8 @@ struct ConsumerGroupState {
     consume_from_where: ConsumeFromWhere,
     subscriptions: BTreeMap<String, GroupSubscription>,
     members: HashMap<u64, ConsumerGroupMember>,
+    /// The number of members after the last heartbeat.
+    last_members: usize,
     /// Set under the write lock when the last member has left. Whoever still has this group must
     /// look it up again.
     removed: bool,
@@ -52,6 +55,9 @@ pub struct ConsumerRegistrationOutcome {
     /// rebalance (40).
     pub changed: bool,
     pub is_new_member: bool,
+    /// The group may have stopped reading a topic: it was offline, has lost a member, or this
+    /// member has given up a subscription.
+    pub may_read_less: bool,
 }
 
 impl ConsumerManager {
@@ -179,7 +185,11 @@ impl ConsumerManager {
     pub fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         self.all()
             .into_iter()
-            .filter(|(_, group)| group.state.read().subscriptions.contains_key(topic))
+            .filter(|(_, group)| {
+                let state = group.state.read();
+                let mut members = state.members.values();
+                members.any(|member| member.versions.contains_key(topic))
+            })
             .map(|(name, _)| name)
             .collect()
     }
@@ -227,14 +237,41 @@ impl ConsumerGroup {
                 .map(|data| (data.topic.clone(), data.sub_version))
                 .collect(),
         };
+        let has_unsubscribed = state.members.get(&info.connection).is_some_and(|before| {
+            let mut topics = before.versions.keys();
+            topics.any(|topic| !member.versions.contains_key(topic))
+        });
+        let may_read_less = has_unsubscribed
+            || state.members.is_empty()
+            || state.members.len() < state.last_members;
         let is_new_member = state.members.insert(info.connection, member).is_none();
+        state.last_members = state.members.len();
         if is_new_member {
             tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
         }
         Some(ConsumerRegistrationOutcome {
             changed: is_new_member || subscriptions_changed,
             is_new_member,
+            may_read_less,
         })
+    }
+
+    /// The topics that any member has subscribed to. [`Self::subscriptions`] has only those of the
+    /// last heartbeat.
+    pub fn topics_of_members(&self) -> BTreeSet<String> {
+        let state = self.state.read();
+        let members = state.members.values();
+        let topics: BTreeSet<&String> = members.flat_map(|one| one.versions.keys()).collect();
+        topics.into_iter().cloned().collect()
+    }
+
+    /// Whether a member subscribes to nothing but retry topics, as one that is given its queues
+    /// with `assign()`.
+    pub fn has_member_without_subscription(&self) -> bool {
+        let is_retry = |topic: &String| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX);
+        let state = self.state.read();
+        let mut members = state.members.values();
+        members.any(|member| member.versions.keys().all(is_retry))
     }
 
     /// The group's subscription to the topic.

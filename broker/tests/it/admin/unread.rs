@@ -5,6 +5,7 @@ use protocol::{request_code as code, response_code};
 use serde_json::{Value, json};
 
 use super::support::consumer;
+use crate::support::metric;
 
 /// A master that has just started first has to read which messages are delayed and which
 /// transactions are open.
@@ -73,5 +74,154 @@ async fn a_slave_leaves_the_answer_to_its_master() {
     .await;
     let response = rig.admin.call(code::GET_UNREAD_MESSAGES, &[]).await;
     assert_ne!(response.code, response_code::SUCCESS);
+    rig.stop().await;
+}
+
+async fn commit(client: &RecordingClient, group: &str, topic: &str) {
+    let fields = [
+        ("consumerGroup", group),
+        ("topic", topic),
+        ("queueId", "0"),
+        ("commitOffset", "3"),
+    ];
+    client.ok(code::UPDATE_CONSUMER_OFFSET, &fields).await;
+}
+
+/// A broker with ten messages in `T`, and the empty topic `other`.
+async fn ten_messages() -> TestBroker {
+    let rig = TestBroker::start().await;
+    for topic in ["T", "other"] {
+        rig.admin.create_topic(topic, 1).await;
+    }
+    for _ in 0..10 {
+        rig.admin.produce("T", 0, "x", "").await;
+    }
+    rig
+}
+
+/// The lag of a group in `T` by its statistics, by those of the broker, by the metrics, and for the
+/// operator.
+async fn lags(rig: &TestBroker, group: &str) -> [i64; 4] {
+    let lag = |stats: &Value| -> i64 {
+        let queues = stats["offsetTable"].as_object().unwrap().values();
+        let number = |offsets: &Value, name| offsets[name].as_i64().unwrap();
+        let lag = |offsets| number(offsets, "brokerOffset") - number(offsets, "consumerOffset");
+        queues.map(lag).sum()
+    };
+    let (admin, fields) = (&rig.admin, [("consumerGroup", group)]);
+    let own = admin.ok_json(code::GET_CONSUME_STATS, &fields).await;
+    let all = admin.ok_json(code::GET_BROKER_CONSUME_STATS, &[]).await;
+    let all = all["consumeStatsList"].as_array().unwrap().iter();
+    let all = all.filter_map(|groups| groups[group].as_array()).flatten();
+    let labels = [&*format!("consumer_group=\"{group}\""), "topic=\"T\""];
+    let metrics = rig.broker.metrics();
+    let measured = metric(&metrics, "rocketmq_consumer_lag_messages", &labels);
+    let told = unread(admin).await;
+    let mut told = told["groups"].as_array().unwrap().iter();
+    let told = told.find(|one| one["group"] == group);
+    [
+        lag(&own),
+        all.map(lag).sum(),
+        measured.unwrap_or(0.0) as i64,
+        told.map_or(0, |one| one["messages"].as_i64().unwrap()),
+    ]
+}
+
+#[tokio::test]
+async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
+    enum Step {
+        /// The heartbeat of a member with these subscriptions.
+        Heartbeat(usize, &'static [&'static str]),
+        Leave(usize),
+        Commit,
+        Pull,
+    }
+    use Step::{Commit, Heartbeat, Leave, Pull};
+    let (none, own, other): (&[&str], &[&str], &[&str]) = (&[], &["T"], &["other"]);
+    let cases: [(&str, &[Step], i64); 12] = [
+        ("offline", &[Commit], 7),
+        ("subscribes", &[Commit, Heartbeat(0, own)], 7),
+        ("assigns", &[Commit, Heartbeat(0, none)], 7),
+        ("retries", &[Commit, Heartbeat(0, &["%RETRY%retries"])], 7),
+        (
+            "mixed",
+            &[Commit, Heartbeat(0, none), Heartbeat(1, other)],
+            7,
+        ),
+        (
+            "differs",
+            &[Commit, Heartbeat(0, own), Heartbeat(1, other)],
+            7,
+        ),
+        (
+            "commits",
+            &[Heartbeat(0, other), Commit, Heartbeat(0, other)],
+            7,
+        ),
+        ("pulls", &[Commit, Heartbeat(0, other), Pull], 7),
+        ("left", &[Commit, Heartbeat(0, other), Leave(0)], 7),
+        ("restarted", &[Commit, Heartbeat(0, other)], 0),
+        (
+            "unsubscribed",
+            &[Heartbeat(0, own), Commit, Heartbeat(0, other)],
+            0,
+        ),
+        (
+            "replaced",
+            &[
+                Heartbeat(0, own),
+                Heartbeat(1, other),
+                Commit,
+                Leave(0),
+                Heartbeat(1, other),
+            ],
+            0,
+        ),
+    ];
+    let rig = ten_messages().await;
+    let mut wrong = Vec::new();
+    for (group, steps, expected) in cases {
+        rig.admin.create_group(group).await;
+        let members = [("a", rig.client()), ("b", rig.client())];
+        for step in steps {
+            match *step {
+                Heartbeat(at, topics) => {
+                    let (id, member) = &members[at];
+                    member.heartbeat(&consumer(id, group, topics)).await;
+                }
+                Leave(at) => {
+                    let (id, member) = &members[at];
+                    let fields = [("clientID", *id), ("consumerGroup", group)];
+                    member.ok(code::UNREGISTER_CLIENT, &fields).await;
+                }
+                Commit => commit(&members[0].1, group, "T").await,
+                Pull => drop(members[0].1.until_pulled(group, "T", 0, 3).await),
+            }
+        }
+        let found = lags(&rig, group).await;
+        if found != [expected; 4] {
+            wrong.push((group, found));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn messages_are_unread_until_a_group_has_committed_them() {
+    let rig = ten_messages().await;
+    let member = rig.client();
+    member.heartbeat(&consumer("c", "G", &["T"])).await;
+    member.until_pulled("G", "T", 0, 0).await;
+    assert_eq!(unread(&rig.admin).await["groups"], one("G", 10, true));
+
+    // What the last group has left behind is read by nobody.
+    commit(&member, "G", "T").await;
+    member.heartbeat(&consumer("c", "G", &["other"])).await;
+    let told = unread(&rig.admin).await;
+    assert_eq!(
+        (&told["groups"], &told["topics"]),
+        (&json!([]), &json!({"T": 7}))
+    );
     rig.stop().await;
 }

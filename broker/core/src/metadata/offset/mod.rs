@@ -58,6 +58,8 @@ struct GroupTopicOffsets {
     own: ConsumerOffsetsByQueue,
     /// On a master: queues whose offset or reset is not in the state log yet.
     unlogged: BTreeSet<i32>,
+    /// See [`ConsumerOffsetManager::active_topics`].
+    is_active: bool,
 }
 
 /// An offset that was committed to a slave and that its master does not have yet.
@@ -118,6 +120,18 @@ pub enum OffsetCommitOutcome {
     Stored,
     /// The queue's next pull will get the target of a reset, so the commit was ignored.
     ResetPending,
+}
+
+/// The topics of a group whose offsets meet a condition, without lite queues.
+fn topics_where(
+    topics: Option<&ConsumerOffsetsByTopic>,
+    is_wanted: impl Fn(&GroupTopicOffsets) -> bool,
+) -> BTreeSet<String> {
+    let all = topics.into_iter().flatten();
+    all.filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
+        .filter(|(_, cell)| is_wanted(&cell.offsets.lock()))
+        .map(|(topic, _)| topic.to_string())
+        .collect()
 }
 
 impl ConsumerOffsetManager {
@@ -514,6 +528,7 @@ impl ConsumerOffsetManager {
     ) -> OffsetCommitOutcome {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
+        offsets.is_active = true;
         if offsets.reset.contains_key(&queue_id) {
             return OffsetCommitOutcome::ResetPending;
         }
@@ -574,11 +589,23 @@ impl ConsumerOffsetManager {
     }
 
     pub fn commit_pull_offset(&self, group: &str, topic: &str, queue_id: i32, offset: i64) {
-        self.cell_or_insert(group, topic)
-            .offsets
-            .lock()
-            .pulled
-            .insert(queue_id, offset);
+        let cell = self.cell_or_insert(group, topic);
+        let mut offsets = cell.offsets.lock();
+        offsets.is_active = true;
+        offsets.pulled.insert(queue_id, offset);
+    }
+
+    /// Topics from which the group has got messages, or for which it has committed an offset, on
+    /// this broker and since [`Self::clear_active_topics`]. Without lite queues.
+    pub fn active_topics(&self, group: &str) -> BTreeSet<String> {
+        topics_where(self.groups.read().get(group), |offsets| offsets.is_active)
+    }
+
+    /// Empties [`Self::active_topics`].
+    pub fn clear_active_topics(&self, group: &str) {
+        for (_, cell) in self.groups.read().get(group).into_iter().flatten() {
+            cell.offsets.lock().is_active = false;
+        }
     }
 
     pub fn query_pull_offset(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
@@ -618,15 +645,9 @@ impl ConsumerOffsetManager {
 
     /// Topics for which the group has committed offsets, without lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
+        // The lock keeps a light queue from moving between the two tables.
         let groups = self.groups.read();
-        let mut topics: BTreeSet<String> = groups
-            .get(group)
-            .into_iter()
-            .flatten()
-            .filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
-            .filter(|(_, cell)| !cell.offsets.lock().committed.is_empty())
-            .map(|(topic, _)| topic.to_string())
-            .collect();
+        let mut topics = topics_where(groups.get(group), |offsets| !offsets.committed.is_empty());
         if let Some(idle) = self.idle.read().get(group) {
             idle.visit_page("", 0, usize::MAX, |queue, _| {
                 topics.insert(queue.to_owned());
