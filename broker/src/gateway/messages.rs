@@ -2,6 +2,7 @@
 //! function over data.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::io::Read;
 
 use broker_core::metadata::topic::Topic;
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use config::broker::BrokerConfig;
 use flate2::read::GzDecoder;
 use grpc::code;
-use grpc::message::{self, Message, Status, Timestamp, encoding, message_type};
+use grpc::message::{self, Message, Status, SystemProperties, Timestamp, encoding, message_type};
 use protocol::message::{property, push_property, sys_flag};
 use protocol::placement::queue_of_key;
 use protocol::{lite, response_code};
@@ -28,6 +29,23 @@ pub(super) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
 pub(super) const BORN_HOST: &str = "__BORNHOST";
 const BORN_TIMESTAMP: &str = "BORN_TIMESTAMP";
 pub(super) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
+
+/// Reserved properties with which a sender would ask for something. They are refused in a new
+/// message, so that the wish is not ignored.
+const OF_SENDER: &[&str] = &[
+    property::KEYS,
+    property::TAGS,
+    property::UNIQ_KEY,
+    property::DELAY,
+    property::TRAN_MSG,
+    property::SHARDING_KEY,
+    property::TIMER_DELIVER_MS,
+    property::TIMER_DELAY_SEC,
+    property::TIMER_DELAY_MS,
+    PRIORITY,
+    lite::LITE_TOPIC_PROPERTY,
+    store::TIMER_DEL_UNIQKEY,
+];
 
 /// Properties that users cannot set and do not get, in addition to those with their own fields.
 pub(super) const RESERVED: &[&str] = &[
@@ -130,6 +148,7 @@ pub(super) fn validate_message(
 ) -> Result<ValidatedGrpcMessage, Status> {
     let refuse = |code, text: &str| Err(Status::new(code, text));
     let mut system = message.system_properties.unwrap_or_default();
+    let mut users = message.user_properties;
     // Go's client sends what the application has set, also if that is empty.
     for optional in [
         &mut system.tag,
@@ -159,7 +178,10 @@ pub(super) fn validate_message(
             &format!("the body of a message may have {most} bytes"),
         );
     }
-    let users = &message.user_properties;
+    if users.keys().any(|name| RESERVED.contains(&&**name)) {
+        drop_reserved(&mut users, &mut system)?;
+    }
+    let users = &users;
     let own = users.iter().map(|(name, value)| name.len() + value.len());
     let keys = system.keys.iter().map(String::len);
     let tag = system.tag.as_ref().map_or(0, String::len);
@@ -173,14 +195,10 @@ pub(super) fn validate_message(
         );
     }
     for (name, value) in users {
-        if name.is_empty()
-            || RESERVED.contains(&&**name)
-            || is_controlled(name)
-            || is_controlled(value)
-        {
+        if name.is_empty() || is_controlled(name) || is_controlled(value) {
             return refuse(
                 code::ILLEGAL_MESSAGE_PROPERTY_KEY,
-                &format!("the property {name:?} is reserved, or has a control character"),
+                &format!("the property {name:?} has no name, or a control character"),
             );
         }
     }
@@ -282,6 +300,32 @@ pub(super) fn validate_message(
         group: system.message_group,
         lite_topic: system.lite_topic,
     })
+}
+
+/// Removes the reserved properties, which a consumed message has when it is sent on. Its tag and
+/// keys move to their fields, unless these are set.
+#[cold]
+fn drop_reserved(
+    users: &mut BTreeMap<String, String>,
+    system: &mut SystemProperties,
+) -> Result<(), Status> {
+    // Brokers add this to every message.
+    let was_consumed = users.contains_key(property::CLUSTER);
+    let wish = OF_SENDER.iter().find(|name| users.contains_key(**name));
+    if let Some(name) = wish.filter(|_| !was_consumed) {
+        return Err(Status::new(
+            code::ILLEGAL_MESSAGE_PROPERTY_KEY,
+            format!("the property {name:?} is reserved"),
+        ));
+    }
+    if system.tag.is_none() {
+        system.tag = users.remove(property::TAGS);
+    }
+    if let Some(keys) = users.get(property::KEYS).filter(|_| system.keys.is_empty()) {
+        system.keys = keys.split_whitespace().map(str::to_owned).collect();
+    }
+    users.retain(|name, _| !RESERVED.contains(&&**name));
+    Ok(())
 }
 
 /// Whether the text has a control character. Printable ASCII, the usual case, is not decoded.
@@ -414,12 +458,11 @@ pub(super) fn duration(millis: i64) -> message::Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::io::Write as _;
 
     use flate2::Compression;
     use flate2::write::GzEncoder;
-    use grpc::message::{Resource, SystemProperties};
+    use grpc::message::Resource;
     use protocol::message::find_property;
 
     use super::*;

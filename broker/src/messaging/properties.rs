@@ -142,6 +142,16 @@ pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Re
     Ok(())
 }
 
+/// Whether a message with a delay level has waited already. Consumers get it with its level.
+pub(super) fn has_waited(properties: &[u8]) -> bool {
+    find_property(properties, property::REAL_TOPIC).is_some()
+}
+
+/// Whether a message has been a half message before. Consumers get it with `TRAN_MSG`.
+pub(super) fn was_half_message(properties: &[u8]) -> bool {
+    has_waited(properties) || find_property(properties, property::TRANSACTION_ID).is_some()
+}
+
 /// The properties of a batch that its messages inherit, such as a trace context. Those that the
 /// broker acts on are left out: the id, keys and tags of a batch are not those of each message.
 pub(super) fn inheritable(batch: &[u8]) -> Vec<u8> {

@@ -23,21 +23,19 @@ use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::lite::{self, InvalidLiteTopicName};
 use protocol::message::{
-    batch_messages, find_property, push_property, remove_property, set_property,
+    batch_messages, find_property, push_property, remove_property, set_property, sys_flag,
 };
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
-use store::{
-    AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_OUT_MS, TIMER_TOPIC, TagsCode,
-};
+use store::{AppendResult, DiskReservePriority, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::forward::is_serving_master;
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
     LIGHT_QUEUE_PROPERTIES, MessagePropertyScanCache, ScannedMessageProperties, close_properties,
-    inherit, inheritable, light_queues, remove_properties, scan, strip_broker_properties,
-    tags_code,
+    has_waited, inherit, inheritable, light_queues, remove_properties, scan,
+    strip_broker_properties, tags_code, was_half_message,
 };
 use super::quotas::{self, SendPacing, SendRejection};
 use super::timers::{
@@ -50,7 +48,7 @@ use crate::authorization::{
 use crate::request_error::RequestError;
 
 /// Upstream's limit: the length field is a signed 16-bit integer.
-const MAX_PROPERTIES_BYTES: usize = 32_767;
+pub(super) const MAX_PROPERTIES_BYTES: usize = 32_767;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
 /// Most messages in one batch. Without a limit, one frame with empty messages could create a
@@ -267,7 +265,7 @@ impl<'a> MessageAppender<'a> {
             },
         };
         let half = (seen.transaction || header.sys_flag & TRANSACTION_BITS != 0)
-            && self.is_half_message(header, &seen)?;
+            && self.is_half_message(header, &seen, properties)?;
         // The delay of a half message starts when it is committed.
         let delay_level = if dead || half {
             0
@@ -446,13 +444,14 @@ impl<'a> MessageAppender<'a> {
     /// The slot of a message with a delivery time; None if it is due already.
     #[cold]
     fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, RequestError> {
-        if !self.broker.timers.settings().enabled {
+        let rules = DeliveryTimeLimits::new(self.broker, self.config);
+        let slot = out_ms(properties, self.broker.node.clock.now_ms(), &rules);
+        if slot != Ok(None) && !self.broker.timers.settings().enabled {
             return Err(RequestError::system_error(
                 "accurate timer message is not enabled, timerWheelEnable is false",
             ));
         }
-        let rules = DeliveryTimeLimits::new(self.broker, self.config);
-        out_ms(properties, self.broker.node.clock.now_ms(), &rules).map_err(|_| {
+        slot.map_err(|_| {
             RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 format!(
@@ -517,15 +516,22 @@ impl<'a> MessageAppender<'a> {
             } else if inner.body.is_empty() {
                 return Err(illegal("a message of the batch has no body".to_owned()));
             }
-            // A message with TIMER_OUT_MS has waited already.
-            if seen.delay > 0
-                || seen.timer && find_property(inner.properties, TIMER_OUT_MS).is_none()
-            {
+            // A level counts before a delivery time, as for a single message.
+            let is_delayed = if seen.delay > 0 {
+                !has_waited(inner.properties)
+            } else {
+                seen.timer && !matches!(self.timer_slot(inner.properties), Ok(None))
+            };
+            if is_delayed {
                 return Err(illegal("messages of a batch cannot be delayed".to_owned()));
             }
             if seen.owned_by_broker || seen.unique_key.is_empty() {
                 let mut own = inner.properties.to_vec();
                 strip_broker_properties(&mut own)?;
+                if seen.delay > 0 {
+                    remove_property(&mut own, "DELAY");
+                    remove_properties(&mut own, TIMER_PROPERTIES);
+                }
                 if seen.unique_key.is_empty() {
                     push_property(
                         &mut own,
@@ -740,14 +746,19 @@ impl<'a> MessageAppender<'a> {
     }
 
     /// Whether a message that is marked as part of a transaction is a half message. Clients before
-    /// 4.6.1 keep the mark on messages that they send to a retry topic.
+    /// 4.6.1 keep the mark on messages that they send to a retry topic. A committed message that is
+    /// sent on keeps it, too, and begins a new transaction only if `sysFlag` says so.
     #[cold]
     fn is_half_message(
         &self,
         header: &SendHeader<'_>,
         seen: &ScannedMessageProperties,
+        properties: &[u8],
     ) -> Result<bool, RequestError> {
-        if seen.transaction && header.reconsume_times > 0 {
+        let is_prepared = header.sys_flag & TRANSACTION_BITS == sys_flag::TRANSACTION_PREPARED;
+        if seen.transaction
+            && (header.reconsume_times > 0 || !is_prepared && was_half_message(properties))
+        {
             return Ok(false);
         }
         self.allows_transactions()?;

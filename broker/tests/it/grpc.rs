@@ -33,6 +33,7 @@ mod forwarding;
 mod lite;
 mod owners;
 mod proxy_protocol;
+mod resending;
 mod routes;
 mod shared_service;
 mod start_lines;

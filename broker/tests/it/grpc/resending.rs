@@ -1,0 +1,246 @@
+//! Whatever a consumer receives, over either protocol, can be sent on with its properties.
+
+use std::collections::BTreeMap;
+
+use harness::{RecordingClient, request, send_request};
+use protocol::message::{
+    BatchMessage, MessageId, MessageRecordView, properties, push_batch_message,
+};
+
+use super::*;
+use crate::lite::parent_request;
+
+type Properties = BTreeMap<String, String>;
+
+/// Only the broker sets these.
+const BOOKKEEPING: [&str; 5] = [
+    "REAL_TOPIC",
+    "REAL_QID",
+    "TRAN_PREPARED_QUEUE_OFFSET",
+    "TRANSACTION_CHECK_TIMES",
+    "POP_CK",
+];
+
+/// Each kind of message, and the properties that it is sent with. It has a topic of this name.
+const KINDS: [(&str, &str); 16] = [
+    ("plain", ""),
+    ("level", "DELAY=1"),
+    ("seconds", "TIMER_DELAY_SEC=1"),
+    ("milliseconds", "TIMER_DELAY_MS=1"),
+    ("no-delay", "TIMER_DELAY_SEC=0"),
+    ("past", "TIMER_DELIVER_MS=5"),
+    ("committed", "TRAN_MSG=true,PGROUP=P"),
+    ("checked", "TRAN_MSG=true,PGROUP=P"),
+    (
+        "committed-level",
+        "TRAN_MSG=true,PGROUP=P,DELAY=1,TIMER_DELAY_SEC=9",
+    ),
+    ("ordered", "__SHARDINGKEY=g"),
+    ("priority", "_SYS_MSG_PRIORITY_=0"),
+    (
+        "reply",
+        "MSG_TYPE=reply,CORRELATION_ID=7,REPLY_TO_CLIENT=c,TTL=3000",
+    ),
+    ("chat", "__LITE_TOPIC=a"),
+    ("retried", ""),
+    ("dead", ""),
+    ("popped", ""),
+];
+
+fn text_of(properties: &Properties) -> String {
+    let entry = |(name, value)| format!("{name}\u{1}{value}\u{2}");
+    properties.iter().map(entry).collect()
+}
+
+fn properties_of(record: &[u8]) -> Properties {
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+    let all = properties(MessageRecordView::parse(record).unwrap().properties);
+    all.map(|(name, value)| (text(name), text(value))).collect()
+}
+
+/// Sends a message of this kind on its way. Returns the topic in which it will arrive.
+async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String {
+    let is_half = own.contains("TRAN_MSG");
+    let own = format!("TAGS=t,KEYS=k,colour=red,{own}");
+    let own = own.replace('=', "\u{1}").replace(',', "\u{2}");
+    let flag = if is_half { "4" } else { "0" };
+    let send = send_request(kind, 0, 1, &own, b"x").with_ext("f", flag);
+    let sent = admin.send(send).await;
+    assert!(sent.is_success(), "{kind}: {:?}", sent.remark);
+    let position = MessageId::parse(sent.ext("msgId").unwrap()).unwrap().offset;
+    let mut place = [
+        position.to_string(),
+        sent.ext("queueOffset").unwrap().to_owned(),
+    ];
+    if kind == "checked" {
+        let question = eventually("a check", async || {
+            let mut asked = admin
+                .asked(request_code::CHECK_TRANSACTION_STATE)
+                .into_iter();
+            asked.find(|one| MessageRecordView::parse(&one.body).unwrap().topic == b"checked")
+        })
+        .await;
+        place = ["commitLogOffset", "tranStateTableOffset"]
+            .map(|name| question.ext(name).unwrap().to_owned());
+    }
+    let [position, queue_offset] = place.each_ref().map(String::as_str);
+    if is_half {
+        let fields = [
+            ("producerGroup", "P"),
+            ("commitLogOffset", position),
+            ("tranStateTableOffset", queue_offset),
+            ("commitOrRollback", "8"),
+        ];
+        admin.ok(request_code::END_TRANSACTION, &fields).await;
+    }
+    let send_back = async |level| {
+        let fields = [("group", "G"), ("offset", position), ("delayLevel", level)];
+        admin
+            .ok(request_code::CONSUMER_SEND_MSG_BACK, &fields)
+            .await;
+    };
+    match kind {
+        "retried" => {
+            send_back("1").await;
+            "%RETRY%G".to_owned()
+        }
+        "dead" => {
+            send_back("-1").await;
+            "%DLQ%G".to_owned()
+        }
+        "popped" => {
+            let fields = [
+                ("consumerGroup", "G"),
+                ("topic", kind),
+                ("queueId", "0"),
+                ("maxMsgNums", "1"),
+                ("invisibleTime", "1"),
+                ("pollTime", "0"),
+                ("bornTime", "0"),
+                ("initMode", "0"),
+            ];
+            let pop = || admin.send(request(request_code::POP_MESSAGE, &fields));
+            eventually("a pop", async || pop().await.is_success()).await;
+            "%RETRY%G_popped".to_owned()
+        }
+        _ => kind.to_owned(),
+    }
+}
+
+/// Sends a message to the topic `next` in one of three ways. Returns why it was refused.
+async fn send_on(
+    (admin, client): (&RecordingClient, &GrpcTestClient),
+    way: &str,
+    properties: &Properties,
+) -> Result<(), String> {
+    let text = text_of(properties);
+    let request = match way {
+        "single" => send_request("next", 0, 1, &text, b"x"),
+        "batch" => {
+            let message = BatchMessage {
+                flag: 0,
+                body: b"x",
+                properties: text.as_bytes(),
+            };
+            let mut body = Vec::new();
+            push_batch_message(&mut body, &message).unwrap();
+            send_request("next", 0, 1, "", &body).with_ext("m", "true")
+        }
+        _ => {
+            let messages = vec![Message {
+                topic: Some(Resource::named("next")),
+                user_properties: properties.clone(),
+                system_properties: Some(SystemProperties {
+                    message_id: "01".to_owned(),
+                    ..SystemProperties::default()
+                }),
+                body: "x".into(),
+            }];
+            let request = SendMessageRequest { messages };
+            let mut response: SendMessageResponse = client.call("SendMessage", request).await;
+            let status = response.entries.remove(0).status.unwrap();
+            return (status.code == code::OK)
+                .then_some(())
+                .ok_or(status.message);
+        }
+    };
+    let response = admin.send(request).await;
+    let is_stored = response.is_success().then_some(());
+    is_stored.ok_or(response.remark.unwrap_or_default())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whatever_a_consumer_receives_can_be_sent_on() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let (admin, state) = (&rig.admin, &rig.broker.state);
+    state.update_config(|config| config.transaction_check_max = i32::MAX);
+    let client = GrpcTestClient::connect(port, "client").await;
+    assert!(admin.send(parent_request()).await.is_success());
+    admin.create_topic("next", 1).await;
+    admin.create_group("G").await;
+    admin
+        .heartbeat(&crate::admin::support::producer("p", "P"))
+        .await;
+    let mut topics = Vec::new();
+    for (kind, own) in KINDS {
+        topics.push((kind, start_message(admin, kind, own).await));
+    }
+
+    let mut received = Vec::new();
+    for (kind, topic) in topics {
+        let pulled = admin.until_pulled("G", &topic, 0, 0).await;
+        received.push((kind, "remoting", properties_of(&pulled)));
+        // Lite topics and retries are received under other names.
+        if kind != "chat" && !topic.starts_with("%RETRY%") {
+            let mut messages = client.receive(poll("H", &topic)).await.unwrap();
+            received.push((kind, "gRPC", messages.remove(0).user_properties));
+        }
+    }
+    // Apache's proxy hands these out.
+    let of_proxy = ["__transactionId__", "TRANSACTION_CHECK_TIMES", "colour"];
+    let of_proxy = of_proxy.map(|name| (name.to_owned(), "red".to_owned()));
+    received.push(("checked", "a proxy", of_proxy.into()));
+
+    let mut faults = Vec::new();
+    for (kind, protocol, properties) in &received {
+        for way in ["single", "batch", "gRPC"] {
+            let mut fault = |what: &str| faults.push(format!("{kind}, {protocol}, {way}: {what}"));
+            let offset = state.store.max_offset("next", 0);
+            if let Err(refusal) = send_on((admin, &client), way, properties).await {
+                fault(&refusal);
+                continue;
+            }
+            // A single message with a level waits again, as with Apache's broker.
+            let waits = way == "single" && properties.get("DELAY").is_some_and(|l| l != "0");
+            if !waits && state.store.max_offset("next", 0) == offset {
+                fault("not delivered");
+                continue;
+            }
+            let stored = properties_of(&admin.until_pulled("G", "next", 0, offset).await);
+            for name in ["colour", "TAGS", "KEYS"] {
+                if stored.get(name) != properties.get(name) {
+                    fault(&format!("{name} is lost"));
+                }
+            }
+            for name in BOOKKEEPING {
+                if stored.contains_key(name) && !(waits && name.starts_with("REAL_")) {
+                    fault(&format!("{name} is kept"));
+                }
+            }
+            if let Err(refusal) = send_on((admin, &client), "batch", &stored).await {
+                fault(&format!("the second time: {refusal}"));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+
+    // A delay that would be ignored is refused.
+    for name in ["DELAY", "TIMER_DELAY_SEC"] {
+        let delayed = Properties::from([(name.to_owned(), "9".to_owned())]);
+        for way in ["batch", "gRPC"] {
+            let refused = send_on((admin, &client), way, &delayed).await;
+            assert!(refused.is_err(), "{name}, {way}");
+        }
+    }
+    rig.stop().await;
+}
