@@ -4,18 +4,22 @@
 //! A transaction starts with a half message in the half queue. Op messages in another queue say
 //! which half messages are finished. When a broker becomes master, it reads this table from the two
 //! queues ([`HalfMessageTableLoader`]), and updates it from then on. The table quickly answers
-//! whether a half message is finished, and which ones are open.
+//! whether a half message is finished, and which ones are open. For old half messages, only the op
+//! queue can tell ([`FinishHalfMessageOutcome::Forgotten`]).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// This many half messages before the first open one are remembered, so that a repeated commit is
-/// recognized.
+/// The table has the states of this many half messages before the first open one.
 const REMEMBERED: i64 = 1 << 20;
+/// It answers for this many of them. The others may be the originals of these.
+const COMPLETE: i64 = REMEMBERED / 2;
+/// An original that is further behind when it is finished may leave the table before its copies.
+const DISTANT: i64 = REMEMBERED / 4;
 /// Largest number of marks ([`HalfMessageTableInner::marks`]). If there are more, the committed
 /// offset of the op queue moves later; nothing else changes.
 const MAX_MARKS: usize = 1_024;
@@ -41,15 +45,20 @@ struct HalfStateBitmap {
     /// The highest end of the half queue that is known. The table never grows beyond it.
     end: i64,
     words: VecDeque<u64>,
+    /// From this offset on, the table knows every decision about a message and its original.
+    complete_from: i64,
+    /// Finished messages that were [`DISTANT`] and may have copies, with `end` at that time.
+    distant: BTreeMap<i64, i64>,
 }
 
 impl HalfStateBitmap {
-    fn new(offset: i64, end: i64) -> Self {
-        let offset = offset.max(0);
+    fn new(complete_from: i64, end: i64) -> Self {
+        let offset = (complete_from - REMEMBERED).max(0);
         Self {
             first: offset - offset % STATES_PER_WORD,
             end,
-            words: VecDeque::new(),
+            complete_from,
+            ..Self::default()
         }
     }
 
@@ -65,6 +74,7 @@ impl HalfStateBitmap {
             .and_then(|(word, shift)| Some(self.words.get(word)? >> shift & 3));
         match bits {
             Some(1) => HalfMessageState::Finished,
+            _ if self.distant.contains_key(&offset) => HalfMessageState::Finished,
             Some(2) => HalfMessageState::Moved,
             _ => HalfMessageState::Open,
         }
@@ -72,6 +82,13 @@ impl HalfStateBitmap {
 
     /// Sets the state of an existing message. Other offsets are ignored.
     fn set(&mut self, offset: i64, fate: HalfMessageState) {
+        if fate != HalfMessageState::Finished {
+            self.distant.remove(&offset);
+        } else if self.end - offset > DISTANT
+            && (offset < self.complete_from || self.get(offset) == HalfMessageState::Moved)
+        {
+            self.distant.insert(offset, self.end);
+        }
         let Some((word, shift)) = self.place(offset).filter(|_| offset < self.end) else {
             return;
         };
@@ -105,6 +122,7 @@ impl HalfStateBitmap {
         while self.first + STATES_PER_WORD <= offset && self.words.pop_front().is_some() {
             self.first += STATES_PER_WORD;
         }
+        self.distant.retain(|_, end| *end >= offset);
     }
 }
 
@@ -117,11 +135,12 @@ pub struct HalfMessageTableLoader {
 
 impl HalfMessageTableLoader {
     /// `begin` contains the committed offsets. All half messages below them are finished or given
-    /// up. `end` is the end of the half queue.
+    /// up. `end` is the end of the half queue. All op messages that lie behind the half message at
+    /// `begin` in the log must be added.
     pub fn new(begin: TransactionOffsets, end: i64) -> Self {
         Self {
             begin,
-            fates: HalfStateBitmap::new(begin.half - REMEMBERED, end),
+            fates: HalfStateBitmap::new(begin.half, end),
         }
     }
 
@@ -167,6 +186,9 @@ pub enum FinishHalfMessageOutcome {
     NoSuchMessage,
     /// The transaction was committed or rolled back before.
     Already,
+    /// The message is too old for the table. If the op queue has no decision about it either,
+    /// [`HalfMessageTable::finish_undecided`] finishes it.
+    Forgotten,
     /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
     Now(FinishHalfMessageUndo),
 }
@@ -219,11 +241,38 @@ struct HalfMessageTableInner {
 }
 
 impl HalfMessageTableInner {
+    fn is_finished(&self, half: HalfMessageOffsets) -> bool {
+        [half.own, half.origin]
+            .iter()
+            .any(|offset| self.fates.get(*offset) == HalfMessageState::Finished)
+    }
+
+    fn finish(&mut self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
+        if !self.known {
+            return FinishHalfMessageOutcome::NotKnown;
+        }
+        if half.own.max(half.origin) >= end {
+            return FinishHalfMessageOutcome::NoSuchMessage;
+        }
+        self.fates.end = self.fates.end.max(end);
+        let undo = FinishHalfMessageUndo {
+            half,
+            own: self.fates.get(half.own),
+            origin: self.fates.get(half.origin),
+        };
+        if undo.own == HalfMessageState::Finished || undo.origin == HalfMessageState::Finished {
+            return FinishHalfMessageOutcome::Already;
+        }
+        self.fates.set(half.own, HalfMessageState::Finished);
+        self.fates.set(half.origin, HalfMessageState::Finished);
+        FinishHalfMessageOutcome::Now(undo)
+    }
+
     /// Restores an earlier fate. A message that is open again must not lie below the offsets that
     /// are committed next.
     fn restore_state(&mut self, offset: i64, fate: HalfMessageState) {
         self.fates.set(offset, fate);
-        if fate == HalfMessageState::Open {
+        if fate == HalfMessageState::Open && offset >= self.fates.complete_from {
             self.begin = self.begin.min(offset);
             self.before = self.before.min(offset);
             self.proposed = self.proposed.map(|(half, log)| (half.min(offset), log));
@@ -234,6 +283,7 @@ impl HalfMessageTableInner {
     fn move_begin(&mut self, end: i64) {
         let end = end.max(self.begin);
         self.begin = self.fates.next_open(self.begin, end).unwrap_or(end);
+        self.fates.complete_from = self.fates.complete_from.max(self.begin - COMPLETE);
         self.fates.forget_before(self.begin - REMEMBERED);
     }
 }
@@ -348,24 +398,15 @@ impl HalfMessageTable {
     /// the end of the half queue.
     pub fn finish(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
-        if !table.known {
-            return FinishHalfMessageOutcome::NotKnown;
+        if half.own < table.fates.complete_from && !table.is_finished(half) {
+            return FinishHalfMessageOutcome::Forgotten;
         }
-        if half.own.max(half.origin) >= end {
-            return FinishHalfMessageOutcome::NoSuchMessage;
-        }
-        table.fates.end = table.fates.end.max(end);
-        let undo = FinishHalfMessageUndo {
-            half,
-            own: table.fates.get(half.own),
-            origin: table.fates.get(half.origin),
-        };
-        if undo.own == HalfMessageState::Finished || undo.origin == HalfMessageState::Finished {
-            return FinishHalfMessageOutcome::Already;
-        }
-        table.fates.set(half.own, HalfMessageState::Finished);
-        table.fates.set(half.origin, HalfMessageState::Finished);
-        FinishHalfMessageOutcome::Now(undo)
+        table.finish(half, end)
+    }
+
+    /// Like [`Self::finish`], for a message about which the op queue has no decision.
+    pub fn finish_undecided(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
+        self.table.lock().finish(half, end)
     }
 
     /// Undoes [`Self::finish`], because the commit or rollback could not be stored.
@@ -378,10 +419,7 @@ impl HalfMessageTable {
     /// Whether the transaction is committed or rolled back. This is also true for a copy if the
     /// producer has answered for an earlier copy.
     pub fn is_finished(&self, half: HalfMessageOffsets) -> bool {
-        let table = self.table.lock();
-        [half.own, half.origin]
-            .iter()
-            .any(|offset| table.fates.get(*offset) == HalfMessageState::Finished)
+        self.table.lock().is_finished(half)
     }
 
     /// Marks an open half message as moved. Returns false if it is not open any more.
@@ -509,7 +547,7 @@ mod tests {
 
     #[test]
     fn fates_are_found_again_across_words() {
-        let mut fates = HalfStateBitmap::new(70, 264);
+        let mut fates = HalfStateBitmap::new(REMEMBERED + 70, 264);
         let all = [
             HalfMessageState::Finished,
             HalfMessageState::Open,
@@ -566,7 +604,7 @@ mod tests {
             table.finish(half(10), END),
             FinishHalfMessageOutcome::Already
         );
-        now(table.finish(half(11), END));
+        now(table.finish_undecided(half(11), END));
         assert_eq!(
             table.finish(half(12), END),
             FinishHalfMessageOutcome::Already
@@ -668,7 +706,24 @@ mod tests {
             FinishHalfMessageOutcome::Already
         );
         // This message is below the committed offset, and no op message that was read refers to it.
-        now(table.finish(half(0), END));
+        assert_eq!(
+            table.finish(half(0), END),
+            FinishHalfMessageOutcome::Forgotten
+        );
+        table.undo_finish(now(table.finish_undecided(half(0), END)));
+        assert_eq!(table.open(0, 6, 9), [3, 5]);
+    }
+
+    #[test]
+    fn a_decision_about_an_original_outside_of_the_table_counts_for_its_copy() {
+        let last = END - 1;
+        let table = known(last);
+        now(table.finish_undecided(half(0), END));
+        assert_eq!(
+            table.finish(copy(last, 0), END),
+            FinishHalfMessageOutcome::Already
+        );
+        assert!(!table.mark_moved(copy(last, 0), END));
     }
 
     #[test]
@@ -706,6 +761,11 @@ mod tests {
         assert_eq!(table.count(end), 0);
         let words = table.table.lock().fates.words.len();
         assert!(words as i64 <= REMEMBERED / STATES_PER_WORD + 1, "{words}");
+        assert!(table.table.lock().fates.distant.is_empty());
+        assert_eq!(
+            table.finish(half(0), END),
+            FinishHalfMessageOutcome::Forgotten
+        );
     }
 
     #[test]

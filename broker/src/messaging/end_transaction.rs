@@ -56,14 +56,14 @@ pub(crate) fn end_in_memory(
     }
     let is_loaded = broker.half_messages.is_loaded();
     let half_message = is_loaded.then(|| broker.store.record_in_memory(position));
-    let ended = half_message
-        .flatten()
-        .map(|bytes| end(appender, request, &bytes));
-    ended.transpose()
+    match half_message.flatten() {
+        Some(bytes) => end(appender, request, &bytes, false),
+        None => Ok(None),
+    }
 }
 
-/// The same for a half message on disk, or before the table of half messages has been read. Blocks,
-/// and writes the log.
+/// The same for a half message on disk, or one that the table of half messages does not know.
+/// Blocks, and writes the log.
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
@@ -76,7 +76,7 @@ pub(crate) fn end_from_disk(
         config: &broker.node.config(),
         table: &broker.metadata.topics.table(),
     };
-    let target = end(&appender, request, &half_message)?;
+    let target = end(&appender, request, &half_message, true)?.ok_or_else(not_found)?;
     broker.store.drive();
     Ok(target)
 }
@@ -85,7 +85,8 @@ fn end(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
     half_message: &[u8],
-) -> Result<DurabilityTarget, RequestError> {
+    may_block: bool,
+) -> Result<Option<DurabilityTarget>, RequestError> {
     let era = appender.broker.acks.epoch();
     let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
     let principal = request.principal();
@@ -96,12 +97,12 @@ fn end(
         request.position,
     )
     .map_err(RequestError::system_error)?;
-    let ended = appender.end_transaction(&half, request.decision)?;
-    Ok(DurabilityTarget {
+    let ended = appender.end_transaction(&half, request.decision, may_block)?;
+    Ok(ended.map(|ended| DurabilityTarget {
         level: ended.level,
         end: ended.end,
         era,
-    })
+    }))
 }
 
 fn not_found() -> RequestError {

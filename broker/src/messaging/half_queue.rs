@@ -19,8 +19,9 @@ use smallvec::SmallVec;
 use store::{AppendResult, PutError};
 
 use super::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic, system_topic};
+use super::op_queue::logged_state;
 use super::properties::scan;
-use super::put::MessageAppender;
+use super::put::{MAX_PROPERTIES_BYTES, MessageAppender};
 use super::transactions::{HalfMessage, TransactionDecision, op_properties};
 use crate::request_error::RequestError;
 
@@ -33,22 +34,40 @@ pub(crate) struct EndedTransaction {
 }
 
 impl MessageAppender<'_> {
-    /// Commits a half message or rolls it back. A repeated decision changes nothing.
+    /// Commits a half message or rolls it back. A repeated decision changes nothing. Returns `None`
+    /// if only the op queue knows whether it is one, unless the caller `may_block`.
     pub(super) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
         decision: TransactionDecision,
-    ) -> Result<EndedTransaction, RequestError> {
+        may_block: bool,
+    ) -> Result<Option<EndedTransaction>, RequestError> {
         let table = &self.broker.half_messages;
-        let end = self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let undo = match table.finish(half.offset, end) {
+        let end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let outcome = match table.finish(half.offset, end()) {
+            FinishHalfMessageOutcome::Forgotten if may_block => {
+                match logged_state(self.broker, half.offset)? {
+                    HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
+                    HalfMessageState::Moved => table.finish_undecided(half.offset, end()),
+                    // Apache's broker or an acting slave has made a copy that does not name it.
+                    HalfMessageState::Open => {
+                        return Err(RequestError::system_error(
+                            "this half message was replaced by a copy: only the answer to a check counts",
+                        ));
+                    }
+                }
+            }
+            outcome => outcome,
+        };
+        let undo = match outcome {
+            FinishHalfMessageOutcome::Forgotten => return Ok(None),
             FinishHalfMessageOutcome::Now(undo) => undo,
             FinishHalfMessageOutcome::NoSuchMessage => {
                 return Err(RequestError::system_error("no such half message"));
             }
             // The first decision may not be on disk yet, so this response also waits for the log.
             FinishHalfMessageOutcome::Already => {
-                return Ok(self.ended(false, self.broker.store.appended()));
+                return Ok(Some(self.ended(false, self.broker.store.appended())));
             }
             FinishHalfMessageOutcome::NotKnown => {
                 return Err(RequestError::new(
@@ -63,7 +82,7 @@ impl MessageAppender<'_> {
             (Ok(_), TransactionDecision::Commit) => count(&self.broker.node.metrics.committed),
             (Ok(_), _) => count(&self.broker.node.metrics.rolled_back),
         }
-        ended
+        ended.map(Some)
     }
 
     fn store_decision(
@@ -169,7 +188,11 @@ pub(super) fn move_half_messages(
         .map(|(half, to)| match to {
             HalfMessageDestination::Check(times) => lossy(half.copied_properties(Some(*times))),
             HalfMessageDestination::Forward => lossy(half.copied_properties(None)),
-            HalfMessageDestination::GiveUp => String::from_utf8_lossy(half.record.properties),
+            // It names its original, so that it cannot be resumed after a late decision.
+            HalfMessageDestination::GiveUp => match half.copied_properties(None) {
+                named if named.len() <= MAX_PROPERTIES_BYTES => lossy(named),
+                _ => String::from_utf8_lossy(half.record.properties),
+            },
         })
         .collect();
     let ops: Vec<TransactionOpMessages> = moves
@@ -220,7 +243,7 @@ pub(crate) fn resume(
     if !is_in_half_queue {
         half.offset.own = half.offset.origin;
     }
-    let end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+    let end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     // Finish the old half message first. Otherwise the producer could commit both it and the new
     // copy.
     let undo = if is_in_half_queue
@@ -228,11 +251,19 @@ pub(crate) fn resume(
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
             .is_some()
     {
-        match broker.half_messages.finish(half.offset, end) {
+        let table = &broker.half_messages;
+        let outcome = match table.finish(half.offset, end()) {
+            FinishHalfMessageOutcome::Forgotten => match logged_state(broker, half.offset)? {
+                HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
+                _ => table.finish_undecided(half.offset, end()),
+            },
+            outcome => outcome,
+        };
+        match outcome {
             FinishHalfMessageOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
             FinishHalfMessageOutcome::Now(undo) => Some(undo),
             FinishHalfMessageOutcome::Already => return Err(refuse("its transaction has ended")),
-            FinishHalfMessageOutcome::NotKnown => {
+            FinishHalfMessageOutcome::NotKnown | FinishHalfMessageOutcome::Forgotten => {
                 return Err(refuse("the half messages are being read from the log"));
             }
         }

@@ -14,6 +14,7 @@ pub(crate) mod leases;
 pub(crate) mod lite;
 pub(crate) mod lite_expiry;
 pub(crate) mod lite_lag;
+mod op_queue;
 pub(crate) mod pop;
 pub(crate) mod pop_request;
 pub(crate) mod properties;

@@ -32,6 +32,7 @@ use remoting::Connection;
 use store::PutError;
 
 use super::half_queue::{HalfMessageDestination, discard, is_of_deleted_topic, move_half_messages};
+use super::op_queue::{first_op_after, positions};
 use super::transactions::{HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states};
 use super::worker::ServiceThread;
 use crate::authorization::{Authorizer, Principal, published};
@@ -41,11 +42,6 @@ pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
 /// Interval in which the offsets are committed. After `kill -9`, the op messages of a few intervals
 /// are read again.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of op messages before the committed offset that are also read after a restart, so that a
-/// repeated commit is recognized.
-const OPS_READ_AGAIN: i64 = 10_000;
-/// Number of queue entries that are read together.
-const UNITS: usize = 1_024;
 /// Limits for half messages that are checked and copied together: number and bytes.
 const BATCH_MESSAGES: usize = 64;
 const BATCH_BYTES: usize = 1 << 20;
@@ -68,7 +64,7 @@ const MAX_UNREAD: usize = 16 << 20;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The committed offsets pass a finished half message with this many calls of
 /// [`broker_core::transaction::HalfMessageTable::advance`].
-const ADVANCES_TO_PASS: usize = 3;
+pub(crate) const ADVANCES_TO_PASS: usize = 3;
 
 /// Whether this part of the log has no half message that may be open, by the committed offset,
 /// which slaves know, too. If it has, a master copies the open ones to the end of the log.
@@ -216,23 +212,15 @@ impl TransactionCheckService {
             op: committed(TRANS_OP_HALF_TOPIC),
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
-        let op_end = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
         let mut reading = HalfMessageTableLoader::new(begin, half_end);
-        let mut next = (begin.op - OPS_READ_AGAIN).max(store.min_offset(TRANS_OP_HALF_TOPIC, 0));
-        while next < op_end && !self.is_stopped() {
-            let units = store.query_consume_queue(TRANS_OP_HALF_TOPIC, 0, next, UNITS);
-            if units.is_empty() {
-                break;
-            }
-            next += i64::try_from(units.len()).unwrap_or(i64::MAX);
-            for (phy_offset, ..) in units {
-                let bytes = u64::try_from(phy_offset)
-                    .ok()
-                    .and_then(|at| store.record_at_known(at));
-                let Some(bytes) = bytes else { continue };
-                let Ok(op) = MessageRecordView::parse(&bytes) else {
-                    continue;
-                };
+        // The two offsets are not committed together, and Apache's broker has its own rule.
+        let starts = half_messages.escaped().into_iter().map(|range| range.start);
+        let first_op = first_op_after(store, starts.fold(begin.half, i64::min));
+        for bytes in positions(store, TRANS_OP_HALF_TOPIC, begin.op.min(first_op))
+            .take_while(|_| !self.is_stopped())
+            .filter_map(|position| store.record_at_known(position))
+        {
+            if let Ok(op) = MessageRecordView::parse(&bytes) {
                 for (offset, fate) in op_states(&op) {
                     reading.op(offset, fate);
                 }

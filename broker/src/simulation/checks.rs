@@ -134,6 +134,7 @@ impl History {
         // Half of the histories meet retention with open transactions and leases.
         if self.rng.bool() {
             self.drain(self.now_ms());
+            self.check_old_decisions();
         }
         self.check_retention();
         self.environment.time.advance(LONG_DELAY_MS);
@@ -143,6 +144,19 @@ impl History {
             self.announce("pop a backlog");
             self.check_fairness();
         }
+    }
+
+    /// A decision also counts for a master that starts behind its op message.
+    fn check_old_decisions(&mut self) {
+        if self.producers.decided.is_empty() {
+            return;
+        }
+        for _ in 0..=transaction_check::ADVANCES_TO_PASS {
+            self.round(0);
+        }
+        self.announce("restart, and repeat all decisions");
+        self.stop_master();
+        self.repeat_decisions();
     }
 
     /// Lets time pass, more in each round, and all threads work.

@@ -154,6 +154,7 @@ impl History {
         // Positions and offsets will be used again, so handles could name other messages.
         self.popped.clear();
         self.producers.prepared.clear();
+        self.producers.decided.clear();
         for (event, is_torn) in lost {
             if is_torn {
                 self.repeat_deletion(&event);

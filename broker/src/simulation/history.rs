@@ -203,6 +203,8 @@ impl History {
             self.announce(name);
             operation(self);
         }
+        self.announce("repeat all decisions");
+        self.repeat_decisions();
         self.finish();
     }
 

@@ -27,10 +27,13 @@ pub(super) struct Producers {
     transactions: BTreeMap<MessageNumber, (Name, Decision)>,
     /// Half messages that their producers have not ended yet.
     pub(super) prepared: Vec<PreparedMessage>,
+    /// Half messages and their copies for which a decision was sent.
+    pub(super) decided: Vec<PreparedMessage>,
     /// Timer messages with their topics and recall handles.
     pub(super) recallable: Vec<(Name, MessageNumber, String)>,
 }
 
+#[derive(Clone, Copy)]
 pub(super) struct PreparedMessage {
     number: MessageNumber,
     queue_offset: i64,
@@ -254,6 +257,7 @@ impl History {
             let at = self.rng.usize(..self.producers.prepared.len());
             let prepared = self.producers.prepared.swap_remove(at);
             self.send_decision(&prepared);
+            self.producers.decided.push(prepared);
         }
     }
 
@@ -263,11 +267,20 @@ impl History {
         requests.retain(|request| request.code != request_code::NOTIFY_UNSUBSCRIBE_LITE);
         for request in requests {
             let header: CheckTransactionStateRequestHeader = request.header().unwrap();
-            self.send_decision(&PreparedMessage {
+            let copy = PreparedMessage {
                 number: number_of(&MessageRecordView::parse(&request.body).unwrap()),
                 queue_offset: header.tran_state_table_offset,
                 position: header.commit_log_offset,
-            });
+            };
+            self.send_decision(&copy);
+            self.producers.decided.push(copy);
+        }
+    }
+
+    /// Sends all decisions again, however old they are.
+    pub(super) fn repeat_decisions(&mut self) {
+        for prepared in self.producers.decided.clone() {
+            self.send_decision(&prepared);
         }
     }
 

@@ -12,31 +12,16 @@ use broker_core::transaction::HalfMessageState;
 use protocol::message::{MessageRecordView, property, push_property};
 use store::{MessageStore, PutError};
 
-use super::{GROUP, TransactionCheckService, UNITS};
+use super::{GROUP, TransactionCheckService};
 use crate::messaging::half_queue::is_of_deleted_topic;
 use crate::messaging::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
+use crate::messaging::op_queue::positions;
 use crate::messaging::transactions::{HalfMessage, op_properties};
 
 /// Property of an op message: the position of its half message in the log.
 const TRANS_OFFSET: &str = "TRANS_OFFSET";
 /// Upstream finds a half message in RocksDB by this property, its topic and its position.
 const TRANSACTION_ID: &str = "__transactionId__";
-
-/// The positions of a topic's records, from this offset of its only queue.
-fn positions<'a>(
-    store: &'a MessageStore,
-    topic: &'static str,
-    from: i64,
-) -> impl Iterator<Item = u64> + 'a {
-    let mut next = from.max(store.min_offset(topic, 0));
-    std::iter::from_fn(move || {
-        let units = store.query_consume_queue(topic, 0, next, UNITS);
-        next += i64::try_from(units.len()).ok()?;
-        (!units.is_empty()).then_some(units)
-    })
-    .flatten()
-    .map(|(position, ..)| position.unsigned_abs())
-}
 
 fn finished_position(store: &MessageStore, op: u64) -> Option<u64> {
     let bytes = store.record_at_known(op)?;

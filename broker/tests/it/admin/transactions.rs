@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::BrokerConfig;
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 use config::broker::BrokerRole;
 use harness::{
     AdjustableClock, RecordingClient, TestBroker, eventually, request, send_request, small_config,
@@ -572,6 +573,95 @@ async fn a_transaction_of_a_deleted_topic_does_not_reach_a_new_one() {
     state.update_config(often);
     eventually("it is dropped", async || state.half_messages.count(1) == 0).await;
     assert_eq!(max_offset(&rig.admin, "RMQ_SYS_TRANS_HALF_TOPIC").await, 1);
+    assert_eq!(max_offset(&rig.admin, "T").await, 0);
+    rig.stop().await;
+}
+
+/// Waits until the committed offsets are at the ends of both queues, and restarts the broker.
+async fn restart_behind_all_transactions(rig: TestBroker) -> TestBroker {
+    let state = &rig.broker.state;
+    eventually("the offsets have passed all messages", async || {
+        state.store.request_flush();
+        let is_passed = |topic| {
+            let committed = state.metadata.offsets.query("CID_RMQ_SYS_TRANS", topic, 0);
+            committed == Some(state.store.max_offset(topic, 0))
+        };
+        is_passed(TRANS_HALF_TOPIC) && is_passed(TRANS_OP_HALF_TOPIC)
+    })
+    .await;
+    let restarted = TestBroker::builder().directory(rig.stop().await);
+    restarted.config(often).start().await
+}
+
+async fn resume(admin: &RecordingClient, given_up: i64) -> RemotingCommand {
+    let topic = "TRANS_CHECK_MAX_TIME_TOPIC";
+    let bytes = admin.until_pulled("G", topic, 0, given_up).await;
+    let id = MessageRecordView::parse(&bytes).unwrap().message_id();
+    let fields = [("msgId", &*id.to_string()), ("topic", topic)];
+    admin.call(code::RESUME_CHECK_HALF_MESSAGE, &fields).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decision_counts_for_as_long_as_its_half_message_is_in_the_log() {
+    let rig = rig(often).await;
+    let (admin, state) = (&rig.admin, &rig.broker.state);
+    register_producer(admin).await;
+    let checked = prepare(admin, "checked", "").await;
+    admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;
+    let copies = admin.asked(code::CHECK_TRANSACTION_STATE);
+    let [copy, answered] = [0, 1].map(|at| HalfMessageRef::of_question(&copies[at]));
+    end_transaction(admin, &answered, COMMIT).await;
+
+    state.update_config(|config| config.transaction_check_max = 0);
+    let given_up = prepare(admin, "given up", "").await;
+    let undecided = prepare(admin, "undecided", "").await;
+    let topic = "TRANS_CHECK_MAX_TIME_TOPIC";
+    admin.until_pulled("G", topic, 0, 1).await;
+    end_transaction(admin, &given_up, COMMIT).await;
+
+    state.update_config(|config| {
+        config.transaction_check_max = i32::MAX;
+        config.transaction_time_out = 3_600_000;
+    });
+    let committed = prepare(admin, "committed", "").await;
+    end_transaction(admin, &committed, COMMIT).await;
+    let rolled_back = prepare(admin, "rolled back", "").await;
+    end_transaction(admin, &rolled_back, ROLLBACK).await;
+    for _ in 0..110 {
+        let other =
+            async |_| end_transaction(admin, &prepare(admin, "x", "").await, ROLLBACK).await;
+        futures::future::join_all((0..100).map(other)).await;
+    }
+    assert_eq!(max_offset(admin, "T").await, 3);
+
+    let mut rig = rig;
+    let decided = [checked, copy, answered, given_up, committed, rolled_back];
+    for expected in [3, 4] {
+        rig = restart_behind_all_transactions(rig).await;
+        for half in &decided {
+            end_transaction(&rig.admin, half, COMMIT).await;
+            assert_eq!(max_offset(&rig.admin, "T").await, expected, "{half:?}");
+        }
+        let refused = resume(&rig.admin, 0).await.remark.unwrap_or_default();
+        assert!(refused.contains("its transaction has ended"), "{refused}");
+        end_transaction(&rig.admin, &undecided, COMMIT).await;
+        assert_eq!(max_offset(&rig.admin, "T").await, 4);
+    }
+    rig.stop().await;
+}
+
+/// Apache's broker leaves such a half message behind when it copies it for a check.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_half_message_that_was_passed_without_an_op_message_is_not_committed() {
+    let rig = rig(|_| {}).await;
+    let passed = prepare(&rig.admin, "passed", "").await;
+    let state = &rig.broker.state;
+    let offsets = &state.metadata.offsets;
+    offsets.commit("CID_RMQ_SYS_TRANS", TRANS_HALF_TOPIC, 0, 1);
+    let rig = TestBroker::builder().directory(rig.stop().await);
+    let rig = rig.start().await;
+    let refused = try_end_transaction(&rig.admin, &passed, COMMIT).await;
+    assert_eq!(refused.code, response_code::SYSTEM_ERROR);
     assert_eq!(max_offset(&rig.admin, "T").await, 0);
     rig.stop().await;
 }
