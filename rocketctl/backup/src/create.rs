@@ -8,7 +8,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use store::{CommitLogExtent, ReadOnlyCommitLog};
 
 use crate::manifest::{
-    BackupCommitLogPart, BackupManifest, BackupObject, NamedBackup, checksum, object_name, version,
+    BackupCommitLogPart, BackupManifest, BackupObject, DLEDGER_DIR, NamedBackup, STATE_DIRS,
+    TABLES, checksum, object_name, version,
 };
 use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, tail};
 use crate::prune::prune_from;
@@ -20,19 +21,11 @@ pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// How often a backup begins again because retention deleted a file that it was about to read.
 const ATTEMPTS: usize = 10;
-/// Directories of the store that are saved besides the log. Queues and index are rebuilt from the
-/// log.
-const STATE_DIRS: [&str; 2] = ["config", "timers"];
 /// This file is there while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
 /// After this time a member of a dledger group has noted again how far its log is synced and
 /// committed.
 const POSITION_IS_NEW: Duration = Duration::from_millis(1_500);
-/// In the directory of a dledger log: how much of the log is contained in the files of topics,
-/// groups and users.
-const TABLES: &str = "tables";
-/// The directory of this file in a backup. In the store it has the name of the member.
-pub(crate) const DLEDGER_DIR: &str = "dledger/";
 
 /// The store of a broker, which may be running.
 #[derive(Debug)]

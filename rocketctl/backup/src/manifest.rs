@@ -4,6 +4,15 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+/// Directories of the store that are saved besides the log. Queues and index are rebuilt from the
+/// log.
+pub(crate) const STATE_DIRS: [&str; 2] = ["config", "timers"];
+/// In the directory of a dledger log: how much of the log is contained in the files of topics,
+/// groups and users.
+pub(crate) const TABLES: &str = "tables";
+/// The directory of this file in a backup. In the store it has the name of the member.
+pub(crate) const DLEDGER_DIR: &str = "dledger/";
+
 /// A reader refuses manifests with a higher number.
 const VERSION: u32 = 2;
 
@@ -108,6 +117,11 @@ impl BackupCommitLogPart {
     }
 }
 
+/// Whether this is the name of one entry of a directory.
+pub(crate) fn is_file_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
+}
+
 pub(crate) fn object_name(since: i64, path: &str) -> String {
     format!("objects/{since:015}/{path}")
 }
@@ -138,11 +152,25 @@ impl BackupManifest {
         (name, bytes)
     }
 
-    /// Returns `None` if the content does not belong to this name, or is of a newer version.
+    /// Returns `None` if the content does not belong to this name, is of a newer version, or names
+    /// a file that no backup has.
     pub(crate) fn decode(name: &str, bytes: &[u8]) -> Option<Self> {
         let (_, sum) = name.rsplit_once('-')?;
         let manifest: Self = serde_json::from_slice(bytes).ok()?;
-        (sum == checksum(bytes) && manifest.version <= VERSION).then_some(manifest)
+        let is_valid = sum == checksum(bytes)
+            && manifest.version <= VERSION
+            && (manifest.segment_size > 0 || manifest.log.is_empty())
+            && manifest.files.keys().all(|path| manifest.may_have(path));
+        is_valid.then_some(manifest)
+    }
+
+    /// Whether a backup can have a file with this path. A restore writes it below its target.
+    fn may_have(&self, path: &str) -> bool {
+        if let Some(name) = path.strip_prefix(DLEDGER_DIR) {
+            return self.dledger && name == TABLES;
+        }
+        path.split_once('/')
+            .is_some_and(|(directory, name)| STATE_DIRS.contains(&directory) && is_file_name(name))
     }
 
     /// The time in the name of a manifest.
@@ -156,4 +184,47 @@ impl BackupManifest {
 pub(crate) fn checksum(bytes: &[u8]) -> String {
     let digest = Sha256::digest(bytes);
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_read(path: &str, dledger: bool) -> bool {
+        let manifest = BackupManifest {
+            dledger,
+            files: BTreeMap::from([(path.to_owned(), BackupObject::of(1, b"x"))]),
+            ..BackupManifest::default()
+        };
+        let (name, bytes) = manifest.encode();
+        BackupManifest::decode(&name, &bytes).is_some()
+    }
+
+    #[test]
+    fn a_manifest_has_only_plain_file_names_in_the_directories_of_a_backup() {
+        for path in ["config/topics.json", "timers/newest", "dledger/tables"] {
+            assert!(is_read(path, true), "{path}");
+        }
+        assert!(!is_read("dledger/tables", false));
+        for path in [
+            "",
+            "notes.txt",
+            "/notes.txt",
+            "../notes.txt",
+            "other/notes.txt",
+            "commitlog/00000000000000000000",
+            "config",
+            "config/",
+            "config/.",
+            "config/..",
+            "config/../notes.txt",
+            "config//notes.txt",
+            "config/other/notes.txt",
+            "config/notes.txt/",
+            "dledger/notes.txt",
+            "dledger//tables",
+        ] {
+            assert!(!is_read(path, true), "{path}");
+        }
+    }
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::create::{CONCURRENT_TRANSFERS, DLEDGER_DIR};
-use crate::manifest::{BackupCommitLogPart, BackupManifest};
+use crate::create::CONCURRENT_TRANSFERS;
+use crate::manifest::{BackupCommitLogPart, BackupManifest, DLEDGER_DIR, is_file_name};
 use crate::plan::{self, add_rows};
 use crate::{BackupError, BackupRepository};
 
@@ -274,6 +274,10 @@ pub async fn restore(
         (None, true) => return Err(BackupError::OfGroup { url: url() }),
         (Some(_), false) => return Err(BackupError::NotOfGroup { url: url() }),
     };
+    if !is_file_name(&log_directory) {
+        let invalid = io::ErrorKind::InvalidFilename.into();
+        return Err(BackupError::io("create", to.join(log_directory))(invalid));
+    }
     let unfinished = prepare(to)?;
     let mut bytes = 0;
     for (path, object) in &state.files {
