@@ -19,7 +19,10 @@ use broker_core::access::{
     quoted,
 };
 use broker_core::client::ClientChannelInfo;
-use broker_core::metadata::topic::{SCHEDULE_TOPIC, TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
+use broker_core::metadata::topic::{
+    LEASE_TOPIC, REVIVE_TOPIC_PREFIX, ROCKSDB_TRANS_HALF_TOPIC, ROCKSDB_TRANS_OP_HALF_TOPIC,
+    SCHEDULE_TOPIC, STATE_TOPIC, TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC,
+};
 use broker_core::quota::QuotaLimiter;
 use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
@@ -37,11 +40,19 @@ use crate::request_error::RequestError;
 pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
 pub(crate) const PRINCIPAL_USER: &str = "principalUser";
 /// Topics in which messages wait for the topic in their `REAL_TOPIC`.
-const WAITING_TOPICS: [&str; 4] = [
+const WAITING_TOPICS: [&str; 5] = [
     SCHEDULE_TOPIC,
     store::TIMER_TOPIC,
     TRANS_HALF_TOPIC,
+    ROCKSDB_TRANS_HALF_TOPIC,
     TRANS_CHECK_MAX_TIME_TOPIC,
+];
+/// Topics with the broker's records about other topics and their groups.
+const BOOKKEEPING_TOPICS: [&str; 4] = [
+    TRANS_OP_HALF_TOPIC,
+    ROCKSDB_TRANS_OP_HALF_TOPIC,
+    LEASE_TOPIC,
+    STATE_TOPIC,
 ];
 /// Most names in a line about a refusal.
 const MAX_LOGGED_NAMES: usize = 8;
@@ -128,7 +139,8 @@ impl Authorizer {
     }
 
     /// Replaces what a request names by the resources that permissions are given for. A retry topic
-    /// counts as the group that owns it, and as the topic that this group pops.
+    /// counts as the group that owns it, and as the topic that this group pops. No permission is
+    /// enough to read a topic that all others share.
     fn resolve<'a>(&self, request: i32, mut wanted: AclCheckRequest<'a>) -> AclCheckRequest<'a> {
         let metadata = &self.metadata;
         let mut asking: Option<Cow<'a, str>> = None;
@@ -174,6 +186,7 @@ impl Authorizer {
             }
         }
         wanted.resources.reverse();
+        wanted.super_user |= wanted.resources.iter().any(reads_shared_topic);
         wanted
     }
 
@@ -286,6 +299,16 @@ impl Authorizer {
         );
         refusal
     }
+}
+
+/// Whether this is the permission to read a topic with the messages or the state of other topics.
+fn reads_shared_topic(resource: &AclResource<'_>) -> bool {
+    let name = &*resource.name;
+    resource.kind == AclResourceType::Topic
+        && resource.actions.intersects(AclActionSet::SUB)
+        && (WAITING_TOPICS.contains(&name)
+            || BOOKKEEPING_TOPICS.contains(&name)
+            || name.starts_with(REVIVE_TOPIC_PREFIX))
 }
 
 /// The protocol over which a request has arrived.
@@ -556,14 +579,13 @@ impl Principal {
         let mut light_queues = others.split(',').filter(|name| store::is_light_queue(name));
         let permits =
             |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
-        if !light_queues.any(permits) {
-            // A message that waits is not yet for consumers, but tools may look at it.
-            let is_waiting = WAITING_TOPICS
-                .iter()
-                .any(|topic| topic.as_bytes() == record.topic);
+        // A message that waits is not yet for consumers, but tools may look at it.
+        let is_waiting = WAITING_TOPICS.contains(&&*record.topic_str());
+        let is_withheld = is_waiting && actions == AclActionSet::SUB;
+        if is_withheld || !light_queues.any(permits) {
             let target = record
                 .property(property::REAL_TOPIC)
-                .filter(|_| is_waiting && actions != AclActionSet::SUB);
+                .filter(|_| is_waiting && !is_withheld);
             let topic = String::from_utf8_lossy(target.unwrap_or(record.topic));
             let mut resources = AclResources::new();
             resources.push(resource(AclResourceType::Topic, topic, actions));

@@ -52,6 +52,20 @@ const OWNERS_TOPICS: [&str; 6] = [
     "%LMQ%ledger",
 ];
 
+/// Topics with the messages or the state of other topics.
+const INTERNAL_TOPICS: [&str; 10] = [
+    "SCHEDULE_TOPIC_XXXX",
+    "rmq_sys_wheel_timer",
+    "RMQ_SYS_TRANS_HALF_TOPIC",
+    "RMQ_SYS_TRANS_OP_HALF_TOPIC",
+    "RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC",
+    "RMQ_SYS_ROCKSDB_TRANS_OP_HALF_TOPIC",
+    "TRANS_CHECK_MAX_TIME_TOPIC",
+    "rmq_sys_REVIVE_LOG_test",
+    "rmq_sys_pop_leases",
+    "rmq_sys_state",
+];
+
 #[derive(Clone, Copy, Debug)]
 enum AccessControl {
     Accounts,
@@ -130,6 +144,15 @@ struct TenantBroker {
 
 impl TenantBroker {
     async fn start(kind: AccessControl, change: impl FnOnce(&mut BrokerConfig)) -> Self {
+        Self::start_granting(kind, &[], change).await
+    }
+
+    /// The neighbour also has all permissions on these topics.
+    async fn start_granting(
+        kind: AccessControl,
+        topics: &[&str],
+        change: impl FnOnce(&mut BrokerConfig),
+    ) -> Self {
         let directory = TempDir::new().unwrap();
         let grpc_port = free_port();
         let mut config = BrokerConfig {
@@ -143,13 +166,14 @@ impl TenantBroker {
             ..small_config(&directory.path().join("store"))
         };
         change(&mut config);
+        let neighbours_topics = [&[NEIGHBOURS_TOPIC][..], topics].concat();
         let tenants = [
             (
                 OWNER,
                 &[TOPIC, "SECRET-topic", "%LMQ%ledger"][..],
                 [GROUP, "SECRET-group"],
             ),
-            (NEIGHBOUR, &[NEIGHBOURS_TOPIC], NEIGHBOURS_GROUPS),
+            (NEIGHBOUR, &neighbours_topics, NEIGHBOURS_GROUPS),
         ];
         match kind {
             AccessControl::Accounts => {
@@ -636,6 +660,72 @@ async fn light_queues_and_replies_need_the_permissions_of_a_send() {
             assert_eq!(stored(), expected, "{kind:?}: {properties:?}");
         }
         assert_eq!(rig.changes(&mut state), [""; 0], "{kind:?}");
+        rig.broker.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait() {
+    for kind in [AccessControl::Accounts, AccessControl::Users] {
+        let rig = TenantBroker::start_granting(kind, &INTERNAL_TOPICS, |_| {}).await;
+        let neighbour = SigningClient::new(&rig.broker, NEIGHBOUR);
+        let group = NEIGHBOURS_GROUPS[0];
+        neighbour.join("c", group, NEIGHBOURS_TOPIC).await;
+        let is_refused = |response: RemotingCommand| {
+            response
+                .remark
+                .is_some_and(|text| text.contains("no permission"))
+        };
+        let mut served = Vec::new();
+        for topic in INTERNAL_TOPICS {
+            let names = RequestNames {
+                topic,
+                group,
+                ..RequestNames::default()
+            };
+            for code in [
+                code::PULL_MESSAGE,
+                code::LITE_PULL_MESSAGE,
+                code::POP_MESSAGE,
+                code::PEEK_MESSAGE,
+                code::NOTIFICATION,
+                code::QUERY_MESSAGE,
+            ] {
+                if !is_refused(neighbour.send(generated(code, &names)).await) {
+                    served.push(format!("{} {topic}", code::name(code)));
+                }
+            }
+            let pull = harness::pull_request(group, topic, 0, 0, "*", 0);
+            assert!(!is_refused(rig.administrator.send(pull).await), "{topic}");
+            // Monitoring needs no messages.
+            neighbour.ok(generated(code::GET_MAX_OFFSET, &names)).await;
+        }
+        let (store, mut position) = (&rig.broker.state.store, 0);
+        while let Some(bytes) = store.record_at_known(position) {
+            let record = MessageRecordView::parse(&bytes).unwrap();
+            let names = RequestNames {
+                topic: NEIGHBOURS_TOPIC,
+                group,
+                client: "c",
+                record: Some(record),
+                ..RequestNames::default()
+            };
+            for code in [
+                code::VIEW_MESSAGE_BY_ID,
+                code::CONSUMER_SEND_MSG_BACK,
+                code::CONSUME_MESSAGE_DIRECTLY,
+            ] {
+                if neighbour.send(generated(code, &names)).await.is_success() {
+                    served.push(format!("{} {}", code::name(code), record.topic_str()));
+                }
+            }
+            if !served.is_empty() {
+                break;
+            }
+            position += bytes.len() as u64;
+        }
+        assert!(served.is_empty(), "{kind:?}: {served:#?}");
+        grpc::assert_nothing_is_received(&rig, &INTERNAL_TOPICS).await;
         rig.broker.shutdown().await;
     }
 }

@@ -290,3 +290,17 @@ async fn no_call_of_an_account_reaches_another_tenant() {
 async fn no_call_of_a_user_reaches_another_tenant() {
     check_grpc(AccessControl::Users).await;
 }
+
+/// Checks that the neighbour cannot receive from these topics.
+pub(super) async fn assert_nothing_is_received(rig: &TenantBroker, topics: &[&str]) {
+    let mut client = GrpcUser::connect(rig, NEIGHBOUR).await;
+    for topic in topics {
+        let calls = calls(topic, NEIGHBOURS_GROUPS[0], &OwnersHandles::default());
+        let (method, _, request) = calls
+            .iter()
+            .find(|call| call.0 == "ReceiveMessage")
+            .unwrap();
+        let response = client.call("neighbour-client", method, request).await;
+        assert!(!is_ok(&response), "{topic}");
+    }
+}
