@@ -83,6 +83,13 @@ pub(crate) fn busy() -> RequestError {
     )
 }
 
+/// The refusal if the memory budget has no room for what a poll would keep.
+#[cold]
+pub(crate) fn no_memory_for_poll() -> RequestError {
+    let remark = "[OVERLOAD]no memory for the filter of this request";
+    RequestError::new(response_code::SYSTEM_BUSY, remark)
+}
+
 impl From<RequestError> for RemotingCommand {
     fn from(refused: RequestError) -> Self {
         let error = Self::error(refused.code, refused.remark);

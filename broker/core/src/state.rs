@@ -23,7 +23,7 @@ use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
 use crate::delay::timers::TimerMessageService;
-use crate::filter::SqlExpressionCache;
+use crate::filter::FilterCache;
 use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
 use crate::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown, MetadataCommitter};
@@ -87,8 +87,8 @@ pub struct BrokerState {
     pub held: PullRequestHoldService,
     /// How much consumers read from the old part of the log.
     pub cold_reads: ColdReadLimiter,
-    /// SQL92 expressions of consumers.
-    pub expressions: SqlExpressionCache,
+    /// The parsed filters of consumers.
+    pub expressions: FilterCache,
     /// Delivers delayed messages.
     pub schedule: Arc<ScheduleMessageService>,
     /// Which half messages of transactions are still open.
@@ -288,7 +288,7 @@ impl BrokerState {
             acks,
             held: PullRequestHoldService::default(),
             cold_reads: ColdReadLimiter::default(),
-            expressions: SqlExpressionCache::default(),
+            expressions: FilterCache::default(),
             schedule,
             half_messages: HalfMessageTable::default(),
             leases: PopLeaseTable::default(),

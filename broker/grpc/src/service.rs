@@ -10,6 +10,11 @@ use crate::wire::{GrpcError, GrpcRequestStream, GrpcResponseChunks, TelemetryCom
 
 static CLIENT_ID: HeaderName = HeaderName::from_static("x-mq-client-id");
 
+/// What a header takes besides its name and its value.
+const HEADER_BYTES: usize = 128;
+/// The headers of stock clients take less than this.
+const USUAL_HEADERS_BYTES: usize = 4 * 1024;
+
 /// The headers of a call, and its connection. A header that is missing reads as empty.
 #[derive(Debug)]
 pub struct GrpcCallContext {
@@ -26,6 +31,13 @@ impl GrpcCallContext {
     fn text(&self, name: impl hyper::header::AsHeaderName) -> &str {
         let value = self.headers.get(name).and_then(|value| value.to_str().ok());
         value.unwrap_or_default()
+    }
+
+    /// By how many bytes its headers take more memory than those of a usual call.
+    pub fn excess_bytes(&self) -> usize {
+        let headers = self.headers.iter();
+        let sizes = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+        sizes.sum::<usize>().saturating_sub(USUAL_HEADERS_BYTES)
     }
 
     /// Identifies the client. It is the same in all its requests, on any connection.

@@ -192,6 +192,8 @@ impl GrpcRequestStream {
                 self.read().await
             };
             if !goes_on? {
+                // The buffer would keep the message's allocation while the call waits.
+                self.buffer = BytesMut::new();
                 return Ok(message);
             }
         }

@@ -11,6 +11,7 @@ use broker_core::pop::handle::ReceiptHandle;
 use futures::future::join_all;
 use grpc::message::{ReceiveMessageRequest, Status};
 use grpc::{GrpcCallContext, code};
+use prost::Message as _;
 use protocol::constants::MASTER_ID;
 use protocol::lite::{
     LiteSubscriptionAction, LiteSubscriptionChange, LiteSubscriptionCtlRequestBody,
@@ -23,7 +24,7 @@ use super::delivery::DeliveryStream;
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
 use crate::messaging::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
-use crate::request_error::RequestError;
+use crate::request_error::{RequestError, no_memory_for_poll};
 
 /// How long a change of subscriptions waits for a group that need not confirm it. One that misses
 /// it gets the client's next complete set, within 30 s.
@@ -119,8 +120,15 @@ impl GrpcGateway {
     pub(super) async fn receive(
         &self,
         caller: &GrpcCaller,
-        request: ReceiveMessageRequest,
+        mut request: ReceiveMessageRequest,
     ) -> Result<DeliveryStream, Status> {
+        if let Some(queue) = &mut request.message_queue {
+            (queue.broker, queue.accept_message_types) = (None, Vec::new());
+        }
+        // A request that goes to another broker is copied once.
+        let bytes = 2 * request.encoded_len() + caller.call.excess_bytes();
+        let memory = self.broker.node.memory.reserve_for_poll(bytes);
+        let _memory = memory.ok_or_else(no_memory_for_poll)?;
         let session = caller.session.as_ref().filter(|_| !request.auto_renew);
         match session.filter(|s| s.is_lite_consumer() && s.is_simple_consumer()) {
             Some(session) => Box::pin(self.receive_in_turn(caller, session, request)).await,

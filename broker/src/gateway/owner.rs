@@ -94,14 +94,16 @@ impl GrpcGateway {
                 Some(owner) if owner == own => {
                     (self.send_to_own_group(caller, session, Some(queues), part)).await
                 }
-                Some(owner) => match session.links.get(&self.broker, topic.name(), owner).await {
-                    Ok(link) => {
+                Some(owner) => {
+                    let sending = async {
+                        let _memory = self.reserve_for_wait(&part)?;
+                        let link = session.links.get(&self.broker, topic.name(), owner).await?;
                         let all =
                             self.send_all_to_master(&link, session, caller, Some(queues), part);
                         Ok(all.await)
-                    }
-                    Err(absent) => Err(absent.into()),
-                },
+                    };
+                    sending.await
+                }
             };
             let sent = sent.unwrap_or_else(|status| vec![failed(status); places.len()]);
             for (at, entry) in places.into_iter().zip(sent) {

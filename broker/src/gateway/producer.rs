@@ -12,6 +12,8 @@ use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
 use grpc::code;
 use grpc::message::*;
+use memory::{MemoryReservation, SMALL_BYTES};
+use prost::Message as _;
 use protocol::header::{
     EndTransactionRequestHeader, RecallMessageRequestHeader, RecallMessageResponseHeader,
 };
@@ -26,7 +28,7 @@ use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic_of};
 use crate::authorization::Principal;
 use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
-use crate::messaging::forward::{ForwardPolicy, MasterLink};
+use crate::messaging::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::messaging::group_commit::{self, DurabilityTarget};
 use crate::messaging::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
@@ -103,6 +105,10 @@ impl GrpcGateway {
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
         let (broker, received) = (&self.broker, Instant::now());
+        let may_wait = !is_serving_master(broker);
+        let _memory = may_wait
+            .then(|| self.reserve_for_wait(&messages))
+            .transpose()?;
         if let Some(link) = self.master_link(session, ForwardPolicy::Always).await? {
             let sending = self.send_all_to_master(&link, session, caller, queues, messages);
             return Ok(Box::pin(sending).await);
@@ -167,6 +173,18 @@ impl GrpcGateway {
             let _ = Box::pin(tokio::time::timeout(HANDOVER_WAIT, replaced)).await;
         }
         Ok(entries)
+    }
+
+    /// Counts messages that wait for another broker. Long requests are counted since they were read.
+    #[cold]
+    pub(super) fn reserve_for_wait(
+        &self,
+        messages: &[Message],
+    ) -> Result<MemoryReservation, RequestError> {
+        let encoded: usize = messages.iter().map(Message::encoded_len).sum();
+        let uncounted = if encoded <= SMALL_BYTES { encoded } else { 0 };
+        let requests = &self.broker.node.memory.requests;
+        (requests.try_reserve(size_of_val(messages) + uncounted)).ok_or_else(busy)
     }
 
     pub(super) async fn send_all_to_master(

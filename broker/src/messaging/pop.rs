@@ -22,7 +22,7 @@ use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId, PopTopicKind};
 use broker_core::quota::{QuotaLimiter, RequestQuotas};
 use bytes::BytesMut;
-use memory::{MemoryReservation, SMALL_BYTES};
+use memory::{MemoryReservation, PollReservation, SMALL_BYTES};
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
@@ -62,6 +62,8 @@ pub(crate) struct ValidatedPopRequest {
     /// How long nobody else gets the messages.
     pub(crate) invisible_ms: i64,
     pub(crate) filter: SubscriptionFilter,
+    /// Counts the filter in the memory budget.
+    pub(crate) filter_memory: PollReservation,
     /// Where a group begins that is new: at the last message, or at the first.
     pub(crate) from_last: bool,
     /// Set if the group consumes in order. The text identifies this attempt of the consumer, and

@@ -11,6 +11,7 @@ use broker_core::pop::handle::{ORDERED, ReceiptHandle};
 use broker_core::pop::queue::MAX_BATCH;
 use broker_core::quota::ConnectionQuotaSlots;
 use config::broker::BrokerConfig;
+use memory::PollReservation;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::lite::{self, LiteGroupAttributes};
 use protocol::quota::QuotaKind;
@@ -19,10 +20,13 @@ use protocol::response_code;
 use super::pop::{LiteConsumer, PoppedQueueBatch, ValidatedPopRequest};
 use super::subscription;
 use crate::authorization::{AccessControlled, AclResources, Authorized, consumed};
-use crate::request_error::RequestError;
+use crate::request_error::{RequestError, no_memory_for_poll};
 
 /// Longest id of a client of lite topics, which the state log repeats in each row.
 const MAX_LITE_CLIENT_ID_BYTES: usize = 512;
+/// Longest id of an attempt, which leases keep: the most that their records can store. Clients send
+/// a UUID.
+const MAX_ATTEMPT_ID_BYTES: usize = u8::MAX as usize;
 
 /// A request of a consumer group for the messages of a topic, or about their leases.
 pub(crate) struct ConsumeRequest<'a> {
@@ -91,7 +95,7 @@ pub(crate) fn validate(
             is_wildcard: lite_attributes(settings.as_deref(), request)?.is_wildcard,
         });
     } else {
-        job.filter = filter(broker, config, options.filter)?;
+        set_filter(broker, config, &mut job, options.filter)?;
     }
     job.quotas().admit_connection(options.quota_slots)?;
     let asked = usize::try_from(options.max_count).unwrap_or(0);
@@ -103,15 +107,19 @@ pub(crate) fn validate(
 }
 
 /// See [`PopOptions::filter`].
-pub(crate) fn filter(
+pub(crate) fn set_filter(
     broker: &BrokerState,
     config: &BrokerConfig,
+    job: &mut ValidatedPopRequest,
     (kind, expression): (&str, &str),
-) -> Result<SubscriptionFilter, RequestError> {
-    if expression.is_empty() {
-        return Ok(SubscriptionFilter::All);
+) -> Result<(), RequestError> {
+    if !expression.is_empty() {
+        job.filter =
+            subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
+        let memory = job.filter.reserve(&broker.node.memory);
+        job.filter_memory = memory.ok_or_else(no_memory_for_poll)?;
     }
-    Ok(subscription::of_request(broker, config, kind, Some(expression))?.exact(expression))
+    Ok(())
 }
 
 /// A pop of this group, after the checks that all requests of this kind have in common.
@@ -180,6 +188,15 @@ pub(crate) fn job(
             ),
         ));
     }
+    if attempt
+        .as_ref()
+        .is_some_and(|id| id.len() > MAX_ATTEMPT_ID_BYTES)
+    {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!("the id of an attempt may have {MAX_ATTEMPT_ID_BYTES} bytes"),
+        ));
+    }
     Ok(ValidatedPopRequest {
         group: group.into(),
         topic: known,
@@ -187,6 +204,7 @@ pub(crate) fn job(
         max_count: MAX_BATCH,
         invisible_ms: 0,
         filter: SubscriptionFilter::All,
+        filter_memory: PollReservation::default(),
         from_last: false,
         attempt,
         connection: 0,

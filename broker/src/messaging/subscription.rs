@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::filter::{SUBSCRIBE_ALL, SubscriptionFilter};
+use broker_core::filter::{MAX_TAG_EXPRESSION_BYTES, SUBSCRIBE_ALL, SubscriptionFilter};
 use broker_core::longpolling::ValidatedPullRequest;
 use broker_core::metadata::topic::perm;
 use broker_core::node::role::ReplicaRole;
@@ -18,7 +18,7 @@ use remoting::server::RemotingRequestView;
 
 use super::static_topics::physical_queue;
 use crate::authorization::{AccessControlled, AclResources, Principal, consumed};
-use crate::request_error::{RequestError, forbidden};
+use crate::request_error::{RequestError, forbidden, no_memory_for_poll};
 
 /// Bits of a pull's `sysFlag`.
 mod flag {
@@ -216,6 +216,7 @@ pub(crate) fn check(
             .and_then(|b| usize::try_from(b).ok())
             .filter(|b| *b > 0)
             .unwrap_or(usize::MAX),
+        filter_memory: (filter.reserve(&broker.node.memory)).ok_or_else(no_memory_for_poll)?,
         filter,
         suspend: suspend.filter(|s| !full && !s.is_zero()),
         suggest,
@@ -345,8 +346,12 @@ fn subscription(
     if let Some(filter) = by_expression {
         return Ok(filter);
     }
-    if subscription.sub_string == SUBSCRIBE_ALL || subscription.code_set.is_empty() {
-        return tags(&subscription.sub_string);
+    let text = &subscription.sub_string;
+    if text == SUBSCRIBE_ALL
+        || text.len() > MAX_TAG_EXPRESSION_BYTES
+        || subscription.code_set.is_empty()
+    {
+        return tags(broker, text);
     }
     let hashes = subscription.code_set.iter().map(|c| i64::from(*c));
     Ok(SubscriptionFilter::Tags(hashes.collect()))
@@ -360,7 +365,7 @@ pub(crate) fn of_request(
     expression: Option<&str>,
 ) -> Result<SubscriptionFilter, RequestError> {
     if is_tag(kind) {
-        return tags(expression.unwrap_or(SUBSCRIBE_ALL));
+        return tags(broker, expression.unwrap_or(SUBSCRIBE_ALL));
     }
     let filter = sql(broker, kind, expression.unwrap_or_default())?;
     by_properties(config, kind).map(|()| filter)
@@ -371,13 +376,15 @@ fn is_tag(kind: &str) -> bool {
     kind.is_empty() || kind.eq_ignore_ascii_case(TAG)
 }
 
-fn tags(expression: &str) -> Result<SubscriptionFilter, RequestError> {
-    SubscriptionFilter::tags(expression).ok_or_else(|| {
-        RequestError::new(
-            response_code::SUBSCRIPTION_PARSE_FAILED,
-            "parse the consumer's subscription failed",
-        )
-    })
+fn parse_failed(reason: impl std::fmt::Display) -> RequestError {
+    RequestError::new(
+        response_code::SUBSCRIPTION_PARSE_FAILED,
+        format!("parse the consumer's subscription failed: {reason}"),
+    )
+}
+
+fn tags(broker: &BrokerState, expression: &str) -> Result<SubscriptionFilter, RequestError> {
+    broker.expressions.tags(expression).map_err(parse_failed)
 }
 
 fn sql(
@@ -385,22 +392,12 @@ fn sql(
     kind: &str,
     expression: &str,
 ) -> Result<SubscriptionFilter, RequestError> {
-    let refused = |reason: &dyn std::fmt::Display| {
-        RequestError::new(
-            response_code::SUBSCRIPTION_PARSE_FAILED,
-            format!("parse the consumer's subscription failed: {reason}"),
-        )
-    };
     if !kind.eq_ignore_ascii_case(SQL92) {
-        return Err(refused(&format_args!(
+        return Err(parse_failed(format_args!(
             "expressions are of type TAG or SQL92, not {kind}"
         )));
     }
-    broker
-        .expressions
-        .get(expression)
-        .map(SubscriptionFilter::Sql)
-        .map_err(|error| refused(&error))
+    broker.expressions.sql(expression).map_err(parse_failed)
 }
 
 fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> {

@@ -16,7 +16,7 @@ use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
 use super::routes::RequestDispatchEntry;
-use super::{MIN_REQUEST_WEIGHT, access, pop, respond_inline};
+use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, access, pop, respond_inline};
 use crate::authorization::{Authorizer, Principal};
 use crate::messaging::forward::{
     FLAG_FORWARDED, FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM,
@@ -27,8 +27,6 @@ use crate::request_error::busy;
 
 /// How long a client has for a request of the master; as long as the master waits.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause of a connection while the master is slower than its client.
-const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(5);
 
 impl ForwardedClient for Arc<Connection> {
     fn id(&self) -> u64 {
@@ -216,12 +214,12 @@ fn forward(
 fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
     match request.code {
         code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {
-            let offset = request.ext("queueOffset")?;
+            let offset = request.ext("queueOffset")?.trim().parse::<i64>().ok()?;
             Some(
                 RemotingCommand::response(response_code::PULL_RETRY_IMMEDIATELY)
-                    .with_ext("nextBeginOffset", offset)
+                    .with_ext("nextBeginOffset", offset.to_string())
                     .with_ext("minOffset", "0")
-                    .with_ext("maxOffset", offset)
+                    .with_ext("maxOffset", offset.to_string())
                     .with_ext("suggestWhichBrokerId", "0"),
             )
         }

@@ -36,6 +36,7 @@ mod unread;
 mod users;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
@@ -275,6 +276,10 @@ impl RemotingService for RequestDispatcher {
 /// Least number of bytes that a request counts while it is being served, even if its frame is
 /// shorter.
 const MIN_REQUEST_WEIGHT: usize = 2 * 1024;
+/// What an ext field takes in a decoded request besides its name and its value.
+const EXT_FIELD_BYTES: usize = 128;
+/// Pause of a connection while there is no room for its next request.
+const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(5);
 
 fn dispatch(
     context: &Arc<BrokerServices>,
@@ -341,16 +346,16 @@ fn dispatch(
             });
         }
         RequestCodeHandler::Relay(ask) => {
-            let Some(in_flight) = reserve_memory(&broker.node.memory, route, request.frame_len)
+            let Some(in_flight) = reserve_memory(&broker.node.memory, route, request, &command)
             else {
                 return busy().write(request, out);
             };
             let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
-            let principal = principal.clone();
+            let (principal, target) = (principal.clone(), request.reply_key());
             tokio::spawn(async move {
                 let _in_flight = in_flight;
-                let answer = ask(state, principal, command.clone()).await;
-                asking.send(&reply_to(&command, answer));
+                let answer = ask(state, principal, command).await;
+                asking.send(&reply_to(&target, answer));
             });
         }
     }
@@ -421,7 +426,7 @@ fn serve_blocking(
     out: &mut BytesMut,
     serve: impl FnOnce(&RemotingCommand) -> RequestHandlerResult + Send + 'static,
 ) {
-    let Some(in_flight) = reserve_memory(&broker.node.memory, route, request.frame_len) else {
+    let Some(in_flight) = reserve_memory(&broker.node.memory, route, request, &command) else {
         return busy().write(request, out);
     };
     let asking = Arc::clone(connection);
@@ -441,9 +446,11 @@ fn serve_blocking(
 fn reserve_memory(
     memory: &MemoryBudget,
     route: &RequestDispatchEntry,
-    frame_len: usize,
+    request: &RemotingRequestView<'_>,
+    command: &RemotingCommand,
 ) -> Option<MemoryReservation> {
-    let weight = frame_len.max(MIN_REQUEST_WEIGHT);
+    let fields = EXT_FIELD_BYTES * command.ext_fields.len();
+    let weight = (request.frame_len + fields).max(MIN_REQUEST_WEIGHT);
     memory.requests.try_reserve_spare(weight).or_else(|| {
         if route.may_use_reserve() {
             memory.reserve.try_reserve(weight)

@@ -33,9 +33,9 @@ use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
-use super::ConnectionState;
 use super::deferred::{self, DeferredReply};
 use super::handler::{RequestError, RequestHandlerResult};
+use super::{BACKPRESSURE_PAUSE, ConnectionState, MIN_REQUEST_WEIGHT};
 use crate::authorization::{Authorized, Principal};
 use crate::messaging::leases::{self, InvisibleTime, PoppedMessageId};
 use crate::messaging::pop::{
@@ -395,8 +395,13 @@ pub(super) fn change_leases(
         return;
     }
     // Right after a start or a change of the master.
+    let weight = (request.frame_len + work.heap_bytes()).max(MIN_REQUEST_WEIGHT);
+    let Some(memory) = broker.node.memory.requests.try_reserve_spare(weight) else {
+        return connection.defer_request(BACKPRESSURE_PAUSE);
+    };
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
+        let _memory = memory;
         leases::loaded(&broker).await;
         let mut changed = PendingPopLeaseChanges::default();
         let said = work.execute(&broker, &asked.reply, &mut changed.writer);
@@ -624,6 +629,15 @@ fn batch(
 }
 
 impl PopLeaseOperation {
+    /// Its memory besides the names, which are as long as in the request.
+    fn heap_bytes(&self) -> usize {
+        let Self::Acknowledge(all) = self else {
+            return 0;
+        };
+        let lists = all.iter().map(|(_, messages)| size_of_val(&**messages));
+        size_of_val(&**all) + lists.sum::<usize>()
+    }
+
     /// Changes the leases in memory. Returns the content of the response. As in upstream, a handle
     /// that is not known or no longer valid is no error.
     fn execute(
@@ -694,15 +708,16 @@ pub(super) async fn notification(
     principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let header: NotificationRequestHeader = request.header()?;
+    let (code, header) = (request.code, request.header::<NotificationRequestHeader>()?);
+    drop(request);
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let order = header.order.unwrap_or(false);
     let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
     let config = broker.node.config();
-    let request = principal.authorize(ConsumeRequest::new(request.code, group, topic))?;
+    let request = principal.authorize(ConsumeRequest::new(code, group, topic))?;
     let mut job = job(&broker, &config, &request, header.queue_id, attempt)?;
     if let (Some(kind), Some(expression)) = (&header.exp_type, &header.exp) {
-        job.filter = pop_request::filter(&broker, &config, (kind, expression))?;
+        pop_request::set_filter(&broker, &config, &mut job, (kind, expression))?;
     }
     let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
     let (has_msg, polling_full) = pop::wait_for_message(&broker, &job, poll.min(MAX_POLL)).await;

@@ -31,6 +31,7 @@ use crate::accounts;
 
 mod forwarding;
 mod lite;
+mod memory;
 mod owners;
 mod proxy_protocol;
 mod resending;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use ::memory::{MemoryPool, SMALL_BYTES};
+use broker_core::filter::MAX_TAG_EXPRESSION_BYTES;
 use harness::{RecordingClient, TestBroker, eventually, pull_request, request, send_request};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
@@ -10,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::admin::support::producer;
-use crate::pops::pop;
+use crate::pops::{pop, pop_request};
 use crate::support::metric;
 
 const MESSAGE: usize = 2 << 20;
@@ -19,6 +20,7 @@ const MESSAGE: usize = 2 << 20;
 async fn rig() -> TestBroker {
     let rig = TestBroker::start_with(|config| {
         config.memory_budget_bytes = 8 << 20;
+        config.enable_property_filter = true;
         config.mapped_file_size_commit_log = 32 << 20;
     });
     let rig = rig.await;
@@ -217,5 +219,112 @@ async fn requests_add_only_a_limited_amount_to_tables() {
     let batch = format!(r#"{{"acks":[{}]}}"#, [&*ack; 4].join(","));
     let refused = client.with_body(code::BATCH_ACK_MESSAGE, batch).await;
     assert_eq!(refused.code, response_code::INVALID_PARAMETER);
+    rig.stop().await;
+}
+
+/// A list of about 5 KB, which begins with this tag.
+pub(crate) fn many_tags(first: &str) -> String {
+    let others = (0..500).map(|number| format!("||tag{number:05}"));
+    first.to_owned() + &others.collect::<String>()
+}
+
+/// A pull, a pop and a notification that wait with this filter, each for a group of its own.
+fn polls(kind: &str, expression: &str) -> [RemotingCommand; 3] {
+    let pop = |group| {
+        let request = pop_request(group, "T", "1", "60000");
+        request
+            .with_ext("expType", kind)
+            .with_ext("exp", expression)
+    };
+    let notification = RemotingCommand {
+        code: code::NOTIFICATION,
+        ..pop("N")
+    };
+    let pull = pull_request("G", "T", 0, 0, expression, 60_000);
+    [
+        pull.with_ext("expressionType", kind),
+        pop("P"),
+        notification,
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tag_expressions_and_attempt_ids_have_a_limit() {
+    let rig = rig().await;
+    produce(&rig, b"body").await;
+    for poll in polls("TAG", &"t".repeat(MAX_TAG_EXPRESSION_BYTES + 1)) {
+        let refused = rig.admin.send(poll).await;
+        assert_eq!(refused.code, response_code::SUBSCRIPTION_PARSE_FAILED);
+    }
+    for (bytes, expected) in [
+        (256, response_code::INVALID_PARAMETER),
+        (255, response_code::SUCCESS),
+    ] {
+        for poll in polls("TAG", "*").into_iter().skip(1) {
+            let poll = poll.with_ext("order", "true");
+            let response = rig
+                .admin
+                .send(poll.with_ext("attemptId", "a".repeat(bytes)));
+            assert_eq!(response.await.code, expected);
+        }
+    }
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_filter_of_waiting_polls_counts_once_and_needs_room() {
+    let sql = "a = 1 OR ".repeat(50) + "TAGS = 'wanted'";
+    for (kind, expression) in [("TAG", many_tags("wanted")), ("SQL92", sql)] {
+        let rig = rig().await;
+        let (pool, held) = (&rig.broker.state.node.memory.polls, &rig.broker.state.held);
+        let mut peer = slow_peer(&rig).await;
+        let others = pool.charge(pool.limit());
+        for poll in polls(kind, &expression) {
+            assert_eq!(rig.admin.send(poll).await.code, response_code::SYSTEM_BUSY);
+        }
+        drop(others);
+
+        let pops = |group| held.waiting_pops(group, "T", 0);
+        let mut counted = Vec::new();
+        for poll in polls(kind, &expression) {
+            peer.write_all(&poll.to_frame()).await.unwrap();
+            let waits = async || held.len() + pops("P") + pops("N") > counted.len();
+            eventually("it waits", waits).await;
+            counted.push(pool.used());
+        }
+        assert!(counted[0] > expression.len());
+        assert_eq!(counted, [counted[0]; 3]);
+
+        let send = send_request("T", 0, 1, "TAGS\u{1}wanted\u{2}", b"body");
+        assert!(rig.admin.send(send).await.is_success());
+        for _ in &counted {
+            assert!(read_response(&mut peer).await.is_success());
+        }
+        eventually("all is freed", async || pool.used() == 0).await;
+
+        let _others = pool.charge(pool.limit());
+        for usual in ["*", "wanted||other"] {
+            let pull = pull_request("G", "T", 0, 0, usual, 60_000);
+            assert_eq!(bodies(&rig.admin.send(pull).await).len(), 1);
+        }
+        rig.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_waits_counts_with_its_decoded_fields() {
+    const FIELDS: usize = 500;
+    let rig = rig().await;
+    let [.., mut notification] = polls("TAG", "*");
+    let fields = (0..FIELDS).map(|number| (number.to_string(), String::new()));
+    notification.ext_fields.extend(fields);
+    let mut peer = slow_peer(&rig).await;
+    peer.write_all(&notification.to_frame()).await.unwrap();
+    let state = &rig.broker.state;
+    eventually("it waits", async || {
+        state.held.waiting_pops("N", "T", 0) == 1
+    })
+    .await;
+    assert!(state.node.memory.requests.used() > FIELDS * size_of::<(String, String)>());
     rig.stop().await;
 }

@@ -11,12 +11,14 @@
 pub mod allocator;
 pub mod cgroup;
 mod connections;
+mod polls;
 mod pool;
 mod shared;
 
 use std::time::Duration;
 
 pub use connections::ConnectionTaskSet;
+pub use polls::{PollReservation, SharedPollMemory};
 pub use pool::{MemoryPool, MemoryReservation};
 pub use shared::SharedBuffers;
 
@@ -51,6 +53,8 @@ pub struct MemoryBudget {
     /// Requests that wait for a thread while `requests` has no room: 1/8. Its second half is only
     /// for administrators and other servers.
     pub reserve: MemoryPool,
+    /// The filters of polls, and what else they keep of their requests: 1/4 in addition.
+    pub polls: MemoryPool,
 }
 
 impl MemoryBudget {
@@ -62,6 +66,7 @@ impl MemoryBudget {
             responses: eighths(3),
             unadmitted: eighths(1),
             reserve: eighths(1),
+            polls: eighths(2),
         }
     }
 
@@ -77,19 +82,26 @@ impl MemoryBudget {
     }
 
     /// The pools with their names in metrics.
-    pub fn pools(&self) -> [(&'static str, &MemoryPool); 4] {
+    pub fn pools(&self) -> [(&'static str, &MemoryPool); 5] {
         [
             ("requests", &self.requests),
             ("responses", &self.responses),
             ("unadmitted", &self.unadmitted),
             ("reserve", &self.reserve),
+            ("polls", &self.polls),
         ]
     }
 
     /// Whether a pool was more than half full since the last call, and all are nearly empty now.
     /// That is the time for [`allocator::trim`].
     pub fn has_calmed_down(&self) -> bool {
-        let pools = self.pools().map(|(_, pool)| pool);
+        // Polls wait when all is calm, too.
+        let pools = [
+            &self.requests,
+            &self.responses,
+            &self.unadmitted,
+            &self.reserve,
+        ];
         pools.iter().all(|pool| pool.used() <= pool.limit() / 8)
             && pools.map(MemoryPool::take_was_busy).contains(&true)
     }
@@ -135,6 +147,7 @@ mod tests {
                 .map(|(_, pool)| pool.limit())
                 .iter()
                 .sum::<usize>()
+                - budget.polls.limit()
         };
         assert_eq!(
             [32 << 20, 256 << 20, 4 << 30].map(total),

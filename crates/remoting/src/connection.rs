@@ -500,6 +500,7 @@ impl Connection {
         if !self.send(&command) {
             return Err(InvokeError::Closed(self.peer.to_string()));
         }
+        drop(command);
         expected.response(timeout).await
     }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::{Duration, Instant};
 
+use memory::PollReservation;
 use parking_lot::Mutex;
 use protocol::SerializeType;
 use protocol::command::DetachedReplyTarget;
@@ -59,6 +60,8 @@ pub struct ValidatedPullRequest {
     pub max_bytes: usize,
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,
+    /// Counts the filter in the memory budget.
+    pub filter_memory: PollReservation,
     /// How long it may wait for a message.
     pub suspend: Option<Duration>,
     /// Broker ids that the response suggests for the next pull:

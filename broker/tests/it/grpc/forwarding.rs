@@ -113,3 +113,55 @@ async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client()
     follower.shutdown().await;
     master.shutdown().await;
 }
+
+/// A group with the topic `own`.
+async fn group_with_topic(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
+    let members = group(directories).await;
+    let administrator = accounts::client(&members[1], "administrator", "secret-2");
+    let own = accounts::create("own");
+    eventually("the topic", async || {
+        administrator.call(own.clone()).await.is_success()
+            && members[1].state.metadata.topics.get("own").is_some()
+    })
+    .await;
+    members
+}
+
+async fn client_of(member: &Broker) -> GrpcTestClient {
+    let port = member.state.node.settings.raw.grpc_server_port;
+    GrpcTestClient::connect(port, "client")
+        .await
+        .signed_as("somebody")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_send_that_waits_for_the_master_needs_memory() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [master, follower] = group_with_topic(&directories).await;
+    let (client, pool) = (
+        client_of(&follower).await,
+        &follower.state.node.memory.requests,
+    );
+    let message = Message {
+        topic: Some(Resource::named("own")),
+        system_properties: Some(SystemProperties {
+            message_id: "01".to_owned(),
+            ..SystemProperties::default()
+        }),
+        body: "body".into(),
+        ..Message::default()
+    };
+    let send = async || {
+        let messages = vec![message.clone()];
+        let response: SendMessageResponse = client
+            .call("SendMessage", SendMessageRequest { messages })
+            .await;
+        response.status.unwrap().code
+    };
+    let others = pool.charge(pool.limit());
+    assert_eq!(send().await, code::TOO_MANY_REQUESTS);
+    drop(others);
+    assert_eq!(send().await, code::OK);
+    follower.shutdown().await;
+    master.shutdown().await;
+}

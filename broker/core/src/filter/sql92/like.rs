@@ -44,6 +44,10 @@ impl SqlLikePattern {
         Some(Self(pieces))
     }
 
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of::<SqlLikeToken>() * self.0.capacity()
+    }
+
     pub(super) fn matches(&self, text: &[u8]) -> bool {
         let pieces = &self.0;
         let (mut at, mut piece) = (0, 0);

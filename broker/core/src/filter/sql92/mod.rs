@@ -22,6 +22,7 @@ use protocol::message::MessagePropertyFinder;
 use self::like::SqlLikePattern;
 use self::number::SqlNumber;
 pub use self::parser::SqlSyntaxError;
+use super::ALLOCATION_BYTES;
 
 /// So many properties of an expression are searched for only once in each message.
 const CACHED_PROPERTIES: usize = 8;
@@ -34,6 +35,8 @@ pub struct SqlExpression {
     names: Vec<MessagePropertyFinder>,
     /// The first word that was not read ([`Self::ignored`]).
     ignored: Option<String>,
+    /// The memory of `names`.
+    names_bytes: usize,
 }
 
 /// A part of an expression: an operand or a condition.
@@ -137,6 +140,11 @@ impl SqlExpression {
         self.ignored.as_deref()
     }
 
+    /// About how much memory it has allocated.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.root.heap_bytes() + self.names_bytes + self.ignored().map_or(0, str::len)
+    }
+
     /// Whether a message with these properties, as they are stored, is wanted.
     pub fn matches(&self, properties: &[u8]) -> bool {
         let message = EvaluationContext {
@@ -225,6 +233,36 @@ impl SqlNode {
             condition => condition
                 .evaluate(message)
                 .map_or(SqlValue::Null, SqlValue::Bool),
+        }
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let boxed = |node: &Self| ALLOCATION_BYTES + size_of::<Self>() + node.heap_bytes();
+        let text = |text: &[u8]| ALLOCATION_BYTES + text.len();
+        match self {
+            Self::Null
+            | Self::Bool(_)
+            | Self::Number(_)
+            | Self::Property(_)
+            | Self::Negated(_)
+            | Self::Flag(_) => 0,
+            Self::Text(value) => text(value),
+            Self::Not(node) | Self::IsNull(node) => boxed(node),
+            Self::And(SqlLogicalOperands { all, .. })
+            | Self::Or(SqlLogicalOperands { all, .. }) => {
+                let parts: usize = all.iter().map(Self::heap_bytes).sum();
+                ALLOCATION_BYTES + size_of::<Self>() * all.capacity() + parts
+            }
+            Self::Compare(_, left, right) => boxed(left) + boxed(right),
+            Self::Between(value, low, high) => boxed(value) + boxed(low) + boxed(high),
+            Self::In(_, all) => {
+                let texts: usize = all.iter().map(|value| text(value)).sum();
+                size_of::<Box<[u8]>>() * all.capacity() + texts
+            }
+            Self::Part { whole, part, .. } => {
+                boxed(whole) + size_of::<Finder<'_>>() + text(part.text())
+            }
+            Self::Like(value, pattern) => boxed(value) + ALLOCATION_BYTES + pattern.heap_bytes(),
         }
     }
 

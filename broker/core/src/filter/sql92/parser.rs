@@ -8,7 +8,8 @@ use protocol::message::MessagePropertyFinder;
 use super::like::{MAX_PATTERN, SqlLikePattern};
 use super::number::SqlNumber;
 use super::{
-    SqlComparisonOperator, SqlExpression, SqlLogicalOperands, SqlNode, SqlSubstringMatcher,
+    ALLOCATION_BYTES, SqlComparisonOperator, SqlExpression, SqlLogicalOperands, SqlNode,
+    SqlSubstringMatcher,
 };
 
 /// Longest expression; the pulls of some consumers carry theirs each time.
@@ -133,6 +134,9 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
                 .iter()
                 .map(|name| MessagePropertyFinder::new(name))
                 .collect(),
+            names_bytes: (parser.names.iter())
+                .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
+                .sum(),
             ignored,
         }),
     }
