@@ -114,7 +114,7 @@ impl GrpcGateway {
             ));
         }
         let filter = filter_of(request.filter_expression.as_ref());
-        if session.add_subscription(&subject, filter, is_push) {
+        if session.add_subscription((&subject, filter), is_push)? {
             Box::pin(session.heartbeat(&caller.principal)).await?;
         }
         let is_lite = self.is_bound(&subject.group, &subject.topic) || session.is_lite_consumer();

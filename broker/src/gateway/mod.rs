@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
 use self::route::GrpcEndpointMapping;
-use self::session::{GroupMembership, GrpcSession, TICK, is_push_consumer};
+use self::session::{GroupMembership, GrpcSession, TICK};
 use crate::authorization::{Authorizer, ClientProtocol, Principal, UnverifiedCaller};
 use crate::messaging::forward::GroupLinks;
 
@@ -46,6 +46,8 @@ const MAX_CONCURRENT_CALLS: u32 = 10_000;
 const LINGER: Duration = Duration::from_secs(1);
 /// Commands that may wait for a client.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
+/// Longest client id, and longest name of a user, that a session keeps.
+const MAX_NAME_BYTES: usize = 1_024;
 
 /// What all sessions share.
 struct GrpcGateway {
@@ -265,6 +267,10 @@ impl GrpcGateway {
             call, principal, ..
         }: &GrpcCaller,
     ) -> Result<Arc<GrpcSession>, Status> {
+        if call.client_id().len().max(call.access_key().len()) > MAX_NAME_BYTES {
+            let text = format!("the client id and the access key may have {MAX_NAME_BYTES} bytes");
+            return Err(Status::new(code::BAD_REQUEST, text));
+        }
         let mut sessions = self.sessions.write();
         if let Some(session) = sessions.open(call) {
             return Ok(session);
@@ -306,34 +312,49 @@ impl GrpcGateway {
         config.is_some_and(|config| config.consume_message_orderly)
     }
 
-    /// Registers a client with its settings and returns them with the decisions of the broker.
+    /// Registers a client with its settings and returns the decisions of the broker. They do not
+    /// repeat the client's lists, because they may have to wait for it.
     async fn negotiate_settings(
         &self,
         session: &Arc<GrpcSession>,
         caller: &GrpcCaller,
-        mut settings: Settings,
+        reported: Settings,
     ) -> Result<Settings, Status> {
         let principal = &caller.principal;
-        if let Some(publishing) = &mut settings.publishing {
-            for topic in publishing.topics.clone() {
+        let mut settings = Settings {
+            client_type: reported.client_type,
+            request_timeout: reported.request_timeout,
+            metric: Some(Metric::default()),
+            ..Settings::default()
+        };
+        if let Some(Publishing { topics, .. }) = reported.publishing {
+            for topic in topics {
                 session.add_publication(principal, &topic_of(Some(topic))?);
             }
             session.heartbeat(principal).await?;
             let config = self.broker.node.config();
+            let publishing = settings.publishing.insert(Publishing::default());
             publishing.max_body_size = config.max_message_size;
             publishing.validate_message_type = config.enable_topic_message_type_check;
             settings.backoff_policy = Some(producer_backoff());
-        } else if let Some(subscription) = &mut settings.subscription {
-            let group = group_of(subscription.group.clone())?;
-            let kind = settings.client_type.unwrap_or_default();
-            session.join_group(&principal.authorize(GroupMembership(group.clone()))?, kind);
-            for entry in &subscription.subscriptions {
-                let (group, topic) = (subscription.group.clone(), entry.topic.clone());
-                let subject = self.consumer(caller, request_code::HEART_BEAT, group, topic)?;
-                let filter = filter_of(entry.expression.as_ref());
-                session.add_subscription(&subject, filter, is_push_consumer(kind));
+        } else if let Some(wanted) = reported.subscription {
+            let group = group_of(wanted.group)?;
+            let membership = principal.authorize(GroupMembership(group.clone()))?;
+            let entries = &wanted.subscriptions;
+            let mut subjects = Vec::new();
+            for entry in entries {
+                let (group, topic) = (Some(Resource::named(&group)), entry.topic.clone());
+                subjects.push(self.consumer(caller, request_code::HEART_BEAT, group, topic)?);
             }
+            let mut subscriptions = Vec::new();
+            for (subject, entry) in subjects.iter().zip(entries) {
+                subscriptions.push((subject, filter_of(entry.expression.as_ref())));
+            }
+            let kind = reported.client_type.unwrap_or_default();
+            session.join_group(&membership, kind, &subscriptions)?;
             session.heartbeat(principal).await?;
+            let subscription = settings.subscription.insert(Subscription::default());
+            subscription.group = Some(Resource::named(&group));
             if session.is_lite_consumer() {
                 subscription.lite_subscription_quota = Some(self.lite_quota(&group));
                 subscription.max_lite_topic_size =
@@ -349,7 +370,6 @@ impl GrpcGateway {
                 "the settings must have publishing or subscription",
             ));
         }
-        settings.metric = Some(Metric::default());
         Ok(settings)
     }
 
@@ -503,7 +523,7 @@ impl grpc::MessagingService for GrpcGateway {
             let session = self.session(&from)?;
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
                 let group = from.principal.authorize(GroupMembership(group.name))?;
-                session.join_group(&group, request.client_type);
+                session.join_group(&group, request.client_type, &[])?;
             }
             session.heartbeat(&from.principal).await?;
             Ok(HeartbeatResponse::default())
@@ -612,7 +632,9 @@ impl grpc::MessagingService for GrpcGateway {
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
         let session = self.session(&from).map_err(refuse)?;
-        let (mut commands, stream) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let (commands, stream) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        // The next report is read when the client has taken the reply to this one.
+        let (mut reply, replies) = mpsc::channel(0);
         session.attach(commands.clone());
         tokio::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
@@ -630,12 +652,12 @@ impl grpc::MessagingService for GrpcGateway {
                     settings: Some(settings),
                     ..TelemetryCommand::default()
                 });
-                if commands.send(command).await.is_err() || is_refused {
+                if reply.send(command).await.is_err() || is_refused {
                     break;
                 }
             }
             session.detach(&commands);
         });
-        Ok(stream.boxed())
+        Ok(futures::stream::select(replies, stream).boxed())
     }
 }

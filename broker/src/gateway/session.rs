@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::client::{ClientChannelInfo, ClientSession};
+use broker_core::client::{ClientChannelInfo, ClientRegistration, ClientSession};
 use broker_core::pop::queue::{PopBatchId, PopLeaseHolder};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{HeldPopBatch, PopQueueId};
@@ -55,11 +55,17 @@ const MAX_IDLE_TICKS: u32 = 24;
 const MAX_DISCONNECTED_TICKS: u32 = 2;
 /// Most topics for which one client is registered.
 const MAX_TOPICS: usize = 10_000;
+/// A shorter half message is queued for a client without a reservation.
+const SMALL_CHECK_BYTES: usize = 1024;
 
 /// Where commands for a client go.
 pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
-/// What a client does, as it has told or shown.
+/// A topic that a client may consume, with the type and the text of its filter.
+pub(super) type AuthorizedSubscription<'a> =
+    (&'a Authorized<ConsumeRequest<'a>>, (&'a str, &'a str));
+
+/// What a client does, as it has told or shown. The ledger has admitted all of it.
 #[derive(Default)]
 struct GrpcClientProfile {
     group: String,
@@ -72,6 +78,11 @@ struct GrpcClientProfile {
 }
 
 impl GrpcClientProfile {
+    fn filters(&self) -> impl Iterator<Item = (&str, (&str, &str))> {
+        let all = self.subscriptions.iter();
+        all.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
+    }
+
     fn heartbeat(&self, client_id: &str) -> HeartbeatData {
         let consumer = || ConsumerData {
             consume_from_where: ConsumeFromWhere::ConsumeFromLastOffset,
@@ -82,7 +93,7 @@ impl GrpcClientProfile {
             },
             group_name: self.group.clone(),
             message_model: MessageModel::Clustering,
-            subscription_data_set: self.subscriptions.iter().map(subscription).collect(),
+            subscription_data_set: self.filters().map(subscription).collect(),
             unit_mode: false,
         };
         // Each topic is a producer group. So any producer of the topic can be asked for a
@@ -205,6 +216,7 @@ impl ClientSession for GrpcSession {
             return false;
         }
         let command = delivery::transaction_check_command(&Bytes::copy_from_slice(record));
+        let command = command.and_then(|command| self.count_check(command, record.len()));
         match (command, &mut self.presence.lock().commands) {
             // If the client has gone or is busy, the broker asks again in the next round.
             (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
@@ -306,46 +318,106 @@ impl GrpcSession {
         current.take_if(|current| current.same_receiver(commands));
     }
 
-    /// Notes that the client sends to a topic, if it may. Returns whether that is new.
+    /// Counts a check with a record of so many bytes until the client takes it. That may take long,
+    /// so it gets only spare memory; `None` if there is none.
+    fn count_check(
+        &self,
+        mut command: TelemetryCommand,
+        stored: usize,
+    ) -> Option<TelemetryCommand> {
+        let check = command.recover_orphaned_transaction_command.as_mut()?;
+        let body = &mut check.message.as_mut()?.body;
+        let (pool, bytes) = (&self.broker.node.memory.responses, stored.max(body.len()));
+        if bytes > SMALL_CHECK_BYTES {
+            // One that is larger than the spare memory must get its turn, too.
+            let mut memory = pool.try_reserve_spare(bytes.min(pool.limit() / 4))?;
+            memory.resize(bytes);
+            *body = memory.attach(std::mem::take(body));
+        }
+        Some(command)
+    }
+
+    /// Notes that the client sends to a topic, if it may and there is room. Returns whether that is new.
     pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
         let publishes = &mut self.profile.lock().publishes;
         !publishes.contains(topic)
             && publishes.len() < MAX_TOPICS
             && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
+            && self.is_open()
+            && (self.broker.clients.registrations)
+                .admit(self.id, ClientRegistration::Producer(topic.to_owned()))
             && publishes.insert(topic.to_owned())
     }
 
     /// Notes that the client consumes a topic. Returns whether that is new.
     pub(super) fn add_subscription(
         &self,
-        subject: &Authorized<ConsumeRequest<'_>>,
-        (kind, expression): (&str, &str),
+        subscription: AuthorizedSubscription<'_>,
         is_push: bool,
-    ) -> bool {
-        let (group, topic) = (&*subject.group, &*subject.topic);
+    ) -> Result<bool, RequestError> {
+        let (subject, (kind, expression)) = subscription;
         let mut profile = self.profile.lock();
-        let known = profile.subscriptions.get(topic);
+        let known = profile.subscriptions.get(&*subject.topic);
         let is_known = known.is_some_and(|(k, e)| k == kind && e == expression);
         let is_full = known.is_none() && profile.subscriptions.len() >= MAX_TOPICS;
-        if is_full || is_known && profile.group == group {
-            return false;
+        if is_full || is_known && profile.group == *subject.group {
+            return Ok(false);
         }
-        group.clone_into(&mut profile.group);
-        profile.is_push = is_push;
-        let filter = (kind.to_owned(), expression.to_owned());
-        profile.subscriptions.insert(topic.to_owned(), filter);
-        true
+        self.admit(&mut profile, &subject.group, is_push, &[subscription])?;
+        Ok(true)
     }
 
-    /// Notes that the client belongs to a group, before it consumes anything.
-    pub(super) fn join_group(&self, group: &Authorized<GroupMembership>, kind: i32) {
+    /// Notes that the client belongs to a group, and that it consumes these topics.
+    pub(super) fn join_group(
+        &self,
+        group: &Authorized<GroupMembership>,
+        kind: i32,
+        subscriptions: &[AuthorizedSubscription<'_>],
+    ) -> Result<(), RequestError> {
         let mut profile = self.profile.lock();
-        profile.group.clone_from(&group.0);
-        profile.is_push = is_push_consumer(kind);
+        self.admit(
+            &mut profile,
+            &group.0,
+            is_push_consumer(kind),
+            subscriptions,
+        )?;
         profile.is_lite |= matches!(
             kind,
             client_type::LITE_PUSH_CONSUMER | client_type::LITE_SIMPLE_CONSUMER
         );
+        Ok(())
+    }
+
+    /// Sets the group and adds subscriptions. Fails and changes nothing if the ledger has no room.
+    fn admit(
+        &self,
+        profile: &mut GrpcClientProfile,
+        group: &str,
+        is_push: bool,
+        added: &[AuthorizedSubscription<'_>],
+    ) -> Result<(), RequestError> {
+        if !self.is_open() {
+            return Ok(());
+        }
+        let mut all: BTreeMap<_, _> = profile.filters().collect();
+        let mut changed = Vec::new();
+        for (subject, filter) in added {
+            let topic = &*subject.topic;
+            let has_room = all.len() < MAX_TOPICS || all.contains_key(topic);
+            if has_room && all.insert(topic, *filter) != Some(*filter) {
+                changed.push((topic, *filter));
+            }
+        }
+        let ledger = &self.broker.clients.registrations;
+        if !ledger.admit_session(self.id, group, all.into_iter().map(subscription)) {
+            return Err(client_manage::no_room());
+        }
+        for (topic, (kind, expression)) in changed {
+            let filter = (kind.to_owned(), expression.to_owned());
+            profile.subscriptions.insert(topic.to_owned(), filter);
+        }
+        (profile.group, profile.is_push) = (group.to_owned(), is_push);
+        Ok(())
     }
 
     pub(super) fn is_lite_consumer(&self) -> bool {
@@ -510,7 +582,7 @@ impl GrpcSession {
     }
 }
 
-fn subscription((topic, (kind, expression)): (&String, &(String, String))) -> SubscriptionData {
+fn subscription((topic, (kind, expression)): (&str, (&str, &str))) -> SubscriptionData {
     let is_tags = kind == "TAG" && expression != "*";
     let tags: BTreeSet<String> = expression
         .split("||")
@@ -520,10 +592,10 @@ fn subscription((topic, (kind, expression)): (&String, &(String, String))) -> Su
         .collect();
     SubscriptionData {
         code_set: tags.iter().map(|tag| java_string_hash(tag)).collect(),
-        expression_type: kind.clone(),
-        sub_string: expression.clone(),
+        expression_type: kind.to_owned(),
+        sub_string: expression.to_owned(),
         tags_set: tags,
-        topic: topic.clone(),
+        topic: topic.to_owned(),
         ..SubscriptionData::default()
     }
 }

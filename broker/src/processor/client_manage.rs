@@ -68,20 +68,16 @@ pub(crate) fn register(
     info: &ClientChannelInfo,
 ) -> Result<(), RequestError> {
     let (ledger, connection) = (&broker.clients.registrations, info.connection);
-    let full = || {
-        let remark = "[OVERLOAD]no room for the groups and subscriptions of this client";
-        RequestError::new(response_code::SYSTEM_BUSY, remark)
+    let info = ClientChannelInfo {
+        client_id: (ledger.admit_client_id(connection, &info.client_id)).ok_or_else(no_room)?,
+        ..info.clone()
     };
-    let client_id = ClientRegistration::ClientId(info.client_id.to_string());
-    if !ledger.admit(connection, client_id) {
-        return Err(full());
-    }
     let mut outcome = Ok(());
     for data in &heartbeat.consumer_data_set {
-        if ledger.admit_consumer(connection, data) {
-            register_consumer(broker, data, info.clone());
-        } else {
-            outcome = Err(full());
+        if !(ledger.admit_consumer(connection, data)
+            && register_consumer(broker, data, info.clone()))
+        {
+            outcome = Err(no_room());
         }
     }
     for data in &heartbeat.producer_data_set {
@@ -89,13 +85,24 @@ pub(crate) fn register(
         if ledger.admit(connection, ClientRegistration::Producer(group.clone())) {
             broker.clients.producers.register(group, info.clone());
         } else {
-            outcome = Err(full());
+            outcome = Err(no_room());
         }
     }
     outcome
 }
 
-fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: ClientChannelInfo) {
+/// The refusal if the tables of clients are full, or this client has its share.
+pub(crate) fn no_room() -> RequestError {
+    let remark = "[OVERLOAD]no room for the groups and subscriptions of this client";
+    RequestError::new(response_code::SYSTEM_BUSY, remark)
+}
+
+/// Returns false if there is no room for one of the subscriptions.
+fn register_consumer(
+    broker: &Arc<BrokerState>,
+    data: &ConsumerData,
+    info: ClientChannelInfo,
+) -> bool {
     let config = broker.node.config();
     let Some(group) = broker
         .metadata
@@ -106,7 +113,7 @@ fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: Clien
             group = data.group_name,
             "a heartbeat names a group that does not exist"
         );
-        return;
+        return true;
     };
     // A slave copies its topics from the master, and the master gets this heartbeat too.
     if group.retry_queue_nums > 0 && broker.node.is_master() {
@@ -131,6 +138,7 @@ fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: Clien
     if registration.changed && group.notify_consumer_ids_changed_enable {
         notify_members(broker, &data.group_name);
     }
+    registration.is_complete
 }
 
 /// UNREGISTER_CLIENT (35). It may name a producer group, a consumer group, or both.

@@ -2,17 +2,29 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use memory::{MemoryPool, MemoryReservation};
 use parking_lot::RwLock;
 use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-use super::ClientChannelInfo;
+use super::{ClientChannelInfo, ledger};
 
 /// Consumer groups with their members, subscriptions and models (upstream `ConsumerManager` and
 /// `ConsumerGroupInfo`). An unknown model counts as clustering.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ConsumerManager {
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
+    /// For the subscriptions of all groups. They may outlive the connections that have sent them.
+    memory: MemoryPool,
+}
+
+impl Default for ConsumerManager {
+    fn default() -> Self {
+        Self {
+            groups: RwLock::default(),
+            memory: MemoryPool::new(ledger::MAX_BYTES),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -39,6 +51,7 @@ struct GroupSubscription {
     data: Arc<SubscriptionData>,
     /// The connection that sent it.
     from: u64,
+    _memory: MemoryReservation,
 }
 
 #[derive(Debug)]
@@ -58,6 +71,8 @@ pub struct ConsumerRegistrationOutcome {
     /// The group may have stopped reading a topic: it was offline, has lost a member, or this
     /// member has given up a subscription.
     pub may_read_less: bool,
+    /// False if the table had no room for one of the subscriptions.
+    pub is_complete: bool,
 }
 
 impl ConsumerManager {
@@ -81,7 +96,7 @@ impl ConsumerManager {
                         .or_default(),
                 ),
             };
-            if let Some(registration) = group.register(data, &info) {
+            if let Some(registration) = group.register(data, &info, &self.memory) {
                 return registration;
             }
         }
@@ -220,6 +235,7 @@ impl ConsumerGroup {
         &self,
         data: &ConsumerData,
         info: &ClientChannelInfo,
+        memory: &MemoryPool,
     ) -> Option<ConsumerRegistrationOutcome> {
         let mut state = self.state.write();
         if state.removed {
@@ -228,8 +244,8 @@ impl ConsumerGroup {
         state.consume_type = data.consume_type;
         state.message_model = data.message_model;
         state.consume_from_where = data.consume_from_where;
-        let subscriptions_changed =
-            state.update_subscriptions(&data.group_name, info, &data.subscription_data_set);
+        let (subscriptions_changed, is_complete) =
+            state.update_subscriptions(&data.group_name, info, &data.subscription_data_set, memory);
         let versions = data.subscription_data_set.iter();
         let member = ConsumerGroupMember {
             info: info.clone(),
@@ -253,6 +269,7 @@ impl ConsumerGroup {
             changed: is_new_member || subscriptions_changed,
             is_new_member,
             may_read_less,
+            is_complete,
         })
     }
 
@@ -381,7 +398,7 @@ impl ConsumerGroupState {
     ) -> bool {
         let version = data.sub_version;
         if version == known.data.sub_version {
-            return false;
+            return known.from == info.connection && *data != *known.data;
         }
         match self.last_reported_version(info, &data.topic) {
             Some(before) if before != version => true,
@@ -391,25 +408,40 @@ impl ConsumerGroupState {
     }
 
     /// Upstream `ConsumerGroupInfo.updateSubscription`: newer subscriptions replace older ones
-    /// ([`Self::replaces`]), and topics that are missing in the heartbeat are removed.
+    /// ([`Self::replaces`]), and topics that are missing in the heartbeat are removed. Returns
+    /// whether the topics have changed, and whether `memory` had room for all subscriptions.
     fn update_subscriptions(
         &mut self,
         group: &str,
         info: &ClientChannelInfo,
         latest: &[SubscriptionData],
-    ) -> bool {
-        let mut changed = false;
+        memory: &MemoryPool,
+    ) -> (bool, bool) {
+        let (mut changed, mut is_complete) = (false, true);
         let from = info.connection;
         for data in latest {
             let replaces = self
                 .subscriptions
                 .get(&data.topic)
                 .is_some_and(|known| self.replaces(info, data, known));
-            let new = || GroupSubscription {
-                data: Arc::new(data.clone()),
-                from,
+            if !replaces && let Some(known) = self.subscriptions.get_mut(&data.topic) {
+                // The client has reconnected.
+                if known.data.sub_version == data.sub_version
+                    && !self.members.contains_key(&known.from)
+                {
+                    known.from = from;
+                }
+                continue;
+            }
+            let before = self
+                .subscriptions
+                .remove(&data.topic)
+                .map(|known| known.data);
+            let Some(_memory) = memory.try_reserve(ledger::subscription_bytes(data)) else {
+                is_complete = false;
+                continue;
             };
-            match self.subscriptions.get_mut(&data.topic) {
+            match before {
                 None => {
                     tracing::info!(
                         group,
@@ -417,29 +449,25 @@ impl ConsumerGroupState {
                         expression = data.sub_string,
                         "a new subscription"
                     );
-                    self.subscriptions.insert(data.topic.clone(), new());
                     changed = true;
                 }
-                Some(known) if replaces => {
-                    if data.sub_string != known.data.sub_string {
-                        tracing::info!(
-                            group,
-                            topic = data.topic,
-                            from = known.data.sub_string,
-                            to = data.sub_string,
-                            "a subscription changed"
-                        );
-                    }
-                    *known = new();
-                }
-                // The client has reconnected.
-                Some(known) if known.data.sub_version == data.sub_version => {
-                    if !self.members.contains_key(&known.from) {
-                        known.from = from;
-                    }
+                Some(before) if before.sub_string != data.sub_string => {
+                    tracing::info!(
+                        group,
+                        topic = data.topic,
+                        from = before.sub_string,
+                        to = data.sub_string,
+                        "a subscription changed"
+                    );
                 }
                 Some(_) => {}
             }
+            let new = GroupSubscription {
+                data: Arc::new(data.clone()),
+                from,
+                _memory,
+            };
+            self.subscriptions.insert(data.topic.clone(), new);
         }
         self.subscriptions.retain(|topic, _| {
             let keep = latest.iter().any(|data| data.topic == *topic);
@@ -453,7 +481,7 @@ impl ConsumerGroupState {
             }
             keep
         });
-        changed
+        (changed, is_complete)
     }
 }
 
@@ -534,6 +562,31 @@ pub(super) mod tests {
         assert_eq!(group.client_ids(), ["c1".into(), "c2".into()]);
         assert!(group.subscription("T").is_none());
         assert!(!group.is_broadcasting());
+    }
+
+    #[test]
+    fn a_subscription_counts_for_as_long_as_its_group_has_it() {
+        let consumers = ConsumerManager::default();
+        let (pool, long) = (&consumers.memory, "t".repeat(10_000));
+        let register = |connection, expression: &str, version| {
+            let info = client(connection, &connection.to_string(), 0);
+            consumers
+                .register(&data(&[("T", expression, version)]), info)
+                .is_complete
+        };
+        assert!(register(1, &long, 1) && pool.used() > long.len());
+        assert!(register(1, "*", 1) && pool.used() < long.len());
+        assert!(register(2, &long, 2));
+        consumers.connection_closed(2);
+        assert!(pool.used() > long.len());
+        consumers.connection_closed(1);
+        assert_eq!(pool.used(), 0);
+
+        let others = pool.charge(pool.limit());
+        assert!(!register(3, "*", 1));
+        drop(others);
+        assert!(register(3, "*", 1));
+        assert!(consumers.group("G").unwrap().subscription("T").is_some());
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Limits what heartbeats add to the tables of producers and consumers.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use protocol::body::{ConsumerData, SubscriptionData};
 
 /// Limit for all clients: about 100,000 usual memberships.
-const MAX_BYTES: usize = 64 << 20;
+pub(super) const MAX_BYTES: usize = 64 << 20;
 /// Limit for one connection, so that a few cannot keep all others out.
 const MAX_BYTES_PER_CONNECTION: usize = 4 << 20;
 /// What a membership or a subscription takes besides its texts, and the same for a tag.
@@ -17,11 +18,30 @@ const TAG_BYTES: usize = 48;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ClientRegistration {
     /// Its client id; a connection should have only one.
-    ClientId(String),
+    ClientId(Arc<str>),
     /// Its membership in this producer group.
     Producer(String),
     /// Its membership in this consumer group, with its subscriptions.
     Consumer(String),
+    /// The copy of its subscriptions that a gRPC session has.
+    Session,
+}
+
+impl ClientRegistration {
+    fn name(&self) -> &str {
+        match self {
+            Self::ClientId(id) => id,
+            Self::Producer(group) | Self::Consumer(group) => group,
+            Self::Session => "",
+        }
+    }
+}
+
+/// What a subscription takes in the table of consumers, which has its topic three times.
+pub(super) fn subscription_bytes(data: &SubscriptionData) -> usize {
+    let texts = 3 * data.topic.len() + data.sub_string.len() + data.expression_type.len();
+    let tags: usize = data.tags_set.iter().map(|tag| TAG_BYTES + tag.len()).sum();
+    ENTRY_BYTES + texts + tags + size_of::<i64>() * data.code_set.len()
 }
 
 /// The estimated memory of each connection's registrations.
@@ -44,34 +64,74 @@ impl RegistrationLedger {
     /// Counts a registration, or its renewal. Returns false if there is no room for it.
     #[must_use]
     pub fn admit(&self, connection: u64, registration: ClientRegistration) -> bool {
-        self.admit_with(connection, registration, 0)
+        self.admit_all(connection, [(registration, 0)])
+    }
+
+    /// The same for a client id. Returns the one copy that is counted, which all memberships of the
+    /// connection must share.
+    #[must_use]
+    pub fn admit_client_id(&self, connection: u64, id: &Arc<str>) -> Option<Arc<str>> {
+        let registration = ClientRegistration::ClientId(Arc::clone(id));
+        if !self.admit(connection, registration.clone()) {
+            return None;
+        }
+        let accounts = self.0.lock();
+        let entries = &accounts.connections.get(&connection)?.entries;
+        match entries.get_key_value(&registration)?.0 {
+            ClientRegistration::ClientId(counted) => Some(Arc::clone(counted)),
+            _ => None,
+        }
     }
 
     /// The same for a consumer. A renewal that does not grow is always admitted.
     #[must_use]
     pub fn admit_consumer(&self, connection: u64, data: &ConsumerData) -> bool {
-        let size = |data: &SubscriptionData| {
-            let texts = data.topic.len() + data.sub_string.len() + data.expression_type.len();
-            let tags: usize = data.tags_set.iter().map(|tag| TAG_BYTES + tag.len()).sum();
-            ENTRY_BYTES + texts + tags + size_of::<i64>() * data.code_set.len()
-        };
-        let bytes = data.subscription_data_set.iter().map(size).sum();
+        let bytes = data.subscription_data_set.iter().map(subscription_bytes);
         let group = ClientRegistration::Consumer(data.group_name.clone());
-        self.admit_with(connection, group, bytes)
+        self.admit_all(connection, [(group, bytes.sum())])
     }
 
-    fn admit_with(&self, connection: u64, registration: ClientRegistration, more: usize) -> bool {
-        use ClientRegistration::{ClientId, Consumer, Producer};
-        let (ClientId(name) | Producer(name) | Consumer(name)) = &registration;
-        let bytes = ENTRY_BYTES + 2 * name.len() + more;
+    /// The same for a gRPC session, which keeps the topics and the expressions, too.
+    #[must_use]
+    pub fn admit_session(
+        &self,
+        connection: u64,
+        group: &str,
+        subscriptions: impl IntoIterator<Item = SubscriptionData>,
+    ) -> bool {
+        let (mut bytes, mut copy) = (0, 0);
+        for data in subscriptions {
+            bytes += subscription_bytes(&data);
+            copy += ENTRY_BYTES / 2 + data.topic.len() + data.sub_string.len();
+        }
+        let group = ClientRegistration::Consumer(group.to_owned());
+        self.admit_all(
+            connection,
+            [(group, bytes), (ClientRegistration::Session, copy)],
+        )
+    }
+
+    /// Counts all these registrations or none, each with so many bytes besides its name.
+    fn admit_all<const N: usize>(
+        &self,
+        connection: u64,
+        registrations: [(ClientRegistration, usize); N],
+    ) -> bool {
+        let registrations = registrations.map(|(registration, more)| {
+            let bytes = ENTRY_BYTES + 2 * registration.name().len() + more;
+            (registration, bytes)
+        });
         let accounts = &mut *self.0.lock();
         let account = accounts.connections.entry(connection).or_default();
-        let before = account.entries.get(&registration).copied().unwrap_or(0);
-        let [own, all] = [account.total, accounts.total].map(|total| total - before + bytes);
+        let (mut own, mut all) = (account.total, accounts.total);
+        for (registration, bytes) in &registrations {
+            let before = account.entries.get(registration).copied().unwrap_or(0);
+            [own, all] = [own, all].map(|total| total - before + bytes);
+        }
         if own > MAX_BYTES_PER_CONNECTION || all > MAX_BYTES {
             return false;
         }
-        account.entries.insert(registration, bytes);
+        account.entries.extend(registrations);
         (account.total, accounts.total) = (own, all);
         true
     }
@@ -120,6 +180,23 @@ mod tests {
         assert!(admit(2, "D"));
         ledger.release(1, &ClientRegistration::Consumer("B".to_owned()));
         assert!(admit(1, "D"));
+    }
+
+    #[test]
+    fn a_session_counts_its_own_copy_and_a_refusal_counts_nothing() {
+        let ledger = RegistrationLedger::default();
+        let admit = |group| ledger.admit_session(1, group, consumer(group).subscription_data_set);
+        let admitted = ["A", "B", "C"].map(admit);
+        assert_eq!(admitted, [true, true, false]);
+        ledger.release(1, &ClientRegistration::Session);
+        assert!(ledger.admit_consumer(1, &consumer("D")));
+    }
+
+    #[test]
+    fn the_heartbeats_of_a_connection_share_their_client_id() {
+        let ledger = RegistrationLedger::default();
+        let [first, second] = [(); 2].map(|()| ledger.admit_client_id(1, &"id".into()).unwrap());
+        assert!(Arc::ptr_eq(&first, &second));
     }
 
     #[test]

@@ -42,3 +42,70 @@ async fn a_receive_that_waits_counts_with_its_request() {
     }
     rig.stop().await;
 }
+
+async fn heartbeat(client: &GrpcTestClient, group: &str) -> i32 {
+    let request = HeartbeatRequest {
+        group: Some(Resource::named(group)),
+        client_type: client_type::SIMPLE_CONSUMER,
+    };
+    let response: HeartbeatResponse = client.call("Heartbeat", request).await;
+    response.status.unwrap().code
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_keeps_only_what_the_ledger_has_admitted() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let client = GrpcTestClient::connect(port, "client").await;
+    let tag = "t".repeat(200_000);
+    let mut admitted = 0;
+    while client
+        .receive(poll_for_tags(&format!("T{admitted}"), &tag))
+        .await
+        == Err(code::TOPIC_NOT_FOUND)
+    {
+        admitted += 1;
+    }
+    assert!(
+        (1..=(4 << 20) / (3 * tag.len())).contains(&admitted),
+        "{admitted}"
+    );
+    let refused = client.receive(poll_for_tags("refused", &tag)).await;
+    assert_eq!(refused, Err(code::TOO_MANY_REQUESTS));
+    assert_eq!(heartbeat(&client, &tag).await, code::TOO_MANY_REQUESTS);
+
+    // A registration has all that the session keeps.
+    client.send("T", "body", SystemProperties::default()).await;
+    assert_eq!(client.receive(poll("G", "T")).await.unwrap().len(), 1);
+    assert_eq!(heartbeat(&client, "G").await, code::OK);
+    let group = rig.broker.state.clients.consumers.group("G").unwrap();
+    assert_eq!(group.subscriptions().len(), admitted + 1);
+
+    let unusual = GrpcTestClient::connect(port, "c".repeat(1_025).leak()).await;
+    assert_eq!(heartbeat(&unusual, "G").await, code::BAD_REQUEST);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_wait_for_a_client_are_small_or_counted() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let client = GrpcTestClient::connect(port, "client").await;
+    let (_reports, mut commands, settings) = client.start(producer("X")).await;
+    assert_eq!(settings.publishing.unwrap().topics, []);
+
+    let state = &rig.broker.state;
+    let id = state.clients.producers.members("X")[0].connection;
+    let session = state.clients.connections.session(id).unwrap();
+    rig.admin.produce("T", 0, &"x".repeat(10_000), "").await;
+    let pull = harness::pull_request("G", "T", 0, 0, "*", 60_000);
+    let record = rig.admin.send(pull).await.body;
+    let pool = &state.node.memory.responses;
+    let others = pool.charge(pool.limit() / 2);
+    assert!(!session.check_transaction(&record));
+    drop(others);
+    assert!(session.check_transaction(&record));
+    let command = commands.message().await.unwrap().unwrap();
+    let check = command.recover_orphaned_transaction_command.unwrap();
+    assert_eq!(check.message.unwrap().body.len(), 10_000);
+    eventually("all is freed", async || pool.used() == 0).await;
+    rig.stop().await;
+}
