@@ -90,7 +90,6 @@ impl DeliveryStream {
         let header: PopMessageResponseHeader = response.header().ok()?;
         let body = response.body.clone();
         let mut stream = Self::of_records(broker, topic, header.invisible_time, body);
-        stream._memory = Some(broker.node.memory.responses.charge(response.body.len()));
         stream.is_lite = is_lite;
         if is_lite {
             stream.add_lite_messages(broker_name, &header)?;

@@ -337,7 +337,7 @@ impl MasterLink {
         Arc::new(Self {
             term,
             address,
-            client: broker.node.client(),
+            client: broker.node.forwarding_client(),
             connection: OnceLock::new(),
             unanswered: AtomicUsize::new(0),
             retired: CancellationToken::new(),

@@ -192,20 +192,12 @@ fn forward(
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         let _memory = memory;
-        let pool = &broker.node.memory.responses;
         let response = match (response.await, empty) {
-            // The consumer asks again, and a popped message comes again.
-            (Ok(response), Some(_))
-                if response.body.len() > SMALL_BYTES
-                    && pool.try_reserve(response.body.len()).is_none() =>
-            {
-                refusal(&broker, code, busy())
-            }
             (Ok(response), _) | (Err(_), Some(response)) => response,
             (Err(failed), None) => refusal(&broker, code, failed),
         };
         connection.end_waiting(in_flight);
-        connection.send(&response.reply_to(&reply));
+        connection.relay(response.reply_to(&reply));
     });
 }
 

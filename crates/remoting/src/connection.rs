@@ -459,6 +459,20 @@ impl Connection {
         self.announce(outbox)
     }
 
+    /// Like [`Connection::send`], for a response from a connection with a
+    /// [`ServerConfig::relay_pool`]. A long body is counted already, and is not copied.
+    pub fn relay(&self, response: RemotingCommand) -> bool {
+        if response.body.len() <= SMALL_BYTES
+            || response.is_oneway_response()
+            || response.is_too_long()
+        {
+            return self.send(&response);
+        }
+        let mut head = BytesMut::new();
+        response.encode_head(&mut head);
+        self.send_with_body(&head, response.body)
+    }
+
     /// Wakes the task for new frames. Returns false if they were too many.
     fn announce(&self, mut outbox: parking_lot::MutexGuard<'_, Outbox>) -> bool {
         let waker = outbox.waker.take();
@@ -685,7 +699,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         config,
         service,
         headers: RemotingHeaderCache::default(),
-        input: InputBuffer::new(),
+        input: InputBuffer::new(config.relay_pool.clone()),
         output: OutputQueue::new(&config.memory.responses),
         progress: StallDetector::default(),
         review: None,
@@ -1057,7 +1071,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         end
     }
 
-    /// Handles the frame at `at` and returns its length; 0 if it is incomplete or deferred.
+    /// Handles the frame at `at` and returns its length; 0 if it is incomplete or deferred, or
+    /// has left the buffer.
     fn frame(&mut self, at: usize, local: &mut S::ConnectionState) -> Result<usize, DecodeError> {
         let Some((length, rest)) = self.input.bytes[at..].split_first_chunk() else {
             return Ok(0);
@@ -1073,11 +1088,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let mut strict = Vec::new();
         let header = self.headers.parse(serialize_type, header, &mut strict)?;
         if header.is_response() {
-            self.connection.complete(RemotingCommand::from_view(
-                &header,
-                serialize_type,
-                Bytes::copy_from_slice(body),
-            ));
+            let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
+            if self.input.is_relayed() {
+                let start = 4 + length - body.len();
+                response.body = self.input.take().slice(start..);
+                self.connection.complete(response);
+                return Ok(0);
+            }
+            response.body = Bytes::copy_from_slice(body);
+            self.connection.complete(response);
             return Ok(4 + length);
         }
         let request = RemotingRequestView {

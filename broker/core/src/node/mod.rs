@@ -175,11 +175,22 @@ impl BrokerNode {
 
     /// A new client for requests to other brokers, which signs as the broker's own user.
     pub fn client(&self) -> RemotingClient {
-        RemotingClient::new(ClientConfig {
+        RemotingClient::new(self.client_config())
+    }
+
+    /// The same for requests of clients. A long response has its memory before it is read.
+    pub fn forwarding_client(&self) -> RemotingClient {
+        let mut config = self.client_config();
+        config.limits.relay_pool = Some(self.memory.responses.clone());
+        RemotingClient::new(config)
+    }
+
+    fn client_config(&self) -> ClientConfig {
+        ClientConfig {
             tls: Some(Arc::clone(&self.tls)),
             credentials: self.settings.credentials.clone(),
             ..ClientConfig::default()
-        })
+        }
     }
 
     /// The current configuration.

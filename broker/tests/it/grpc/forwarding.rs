@@ -165,3 +165,39 @@ async fn a_small_send_that_waits_for_the_master_needs_memory() {
     follower.shutdown().await;
     master.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_response_waits_for_its_memory() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [master, follower] = group_with_topic(&directories).await;
+    let (remoting, client) = (
+        accounts::client(&follower, "somebody", "secret-1"),
+        client_of(&follower).await,
+    );
+    let body = vec![7; 500_000];
+    assert!(
+        remoting
+            .call(send_request("own", 0, 1, "", &body))
+            .await
+            .is_success()
+    );
+
+    let pool = &follower.state.node.memory.responses;
+    let others = pool.charge(pool.limit());
+    // With an offset to commit, a pull is meant for the master.
+    let pull = harness::pull_request("G", "own", 0, 0, "*", 60_000).with_ext("sysFlag", "7");
+    let (pulled, received, ()) = tokio::join!(
+        remoting.call(pull),
+        client.receive(poll("G", "own")),
+        async {
+            eventually("both wait", async || pool.waiting() == 2).await;
+            drop(others);
+        }
+    );
+    let record = protocol::message::records(&pulled.body).next().unwrap();
+    assert!(record.unwrap().body == body);
+    assert!(received.unwrap()[0].body == body);
+    eventually("all is freed", async || pool.used() == 0).await;
+    follower.shutdown().await;
+    master.shutdown().await;
+}

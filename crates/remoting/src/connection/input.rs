@@ -1,10 +1,12 @@
 //! Bytes that were read and not handled yet, counted in the memory budget.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::BytesMut;
-use memory::{MemoryPool, MemoryReservation, SMALL_BYTES};
+use bytes::{Bytes, BytesMut};
+use memory::{LARGE_BYTES, MemoryPool, MemoryReservation, SMALL_BYTES};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::MAX_RETAINED_BUFFER;
 
@@ -22,15 +24,47 @@ pub(super) struct InputBuffer {
     pub(super) bytes: BytesMut,
     /// `None` while the buffer is small.
     memory: Option<MemoryReservation>,
-    wait: Option<Pin<Box<dyn Future<Output = MemoryReservation> + Send>>>,
+    wait: Option<MemoryWait>,
+    relay: Option<RelayBudget>,
+    turn: FrameTurn,
+}
+
+/// See [`super::ServerConfig::relay_pool`].
+#[derive(Clone)]
+struct RelayBudget {
+    pool: MemoryPool,
+    /// A large frame is read when the one before it has been passed on, so that a slow receiver
+    /// takes only a little of the pool.
+    turns: Arc<Mutex<()>>,
+}
+
+type MemoryWait = Pin<Box<dyn Future<Output = (MemoryReservation, FrameTurn)> + Send>>;
+
+/// Set for a large frame that is passed on.
+type FrameTurn = Option<OwnedMutexGuard<()>>;
+
+struct RelayedFrame {
+    bytes: BytesMut,
+    _turn: FrameTurn,
+}
+
+impl AsRef<[u8]> for RelayedFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl InputBuffer {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(relay_pool: Option<MemoryPool>) -> Self {
         Self {
             bytes: BytesMut::with_capacity(READ_BUFFER),
             memory: None,
             wait: None,
+            relay: relay_pool.map(|pool| RelayBudget {
+                pool,
+                turns: Arc::default(),
+            }),
+            turn: None,
         }
     }
 
@@ -60,12 +94,39 @@ impl InputBuffer {
             return Poll::Ready(());
         }
         let wait = self.wait.get_or_insert_with(|| {
-            let pool = pool.clone();
-            Box::pin(async move { pool.reserve(length).await })
+            let (pool, turns) = match self.relay.clone() {
+                Some(relay) => (relay.pool, (length > LARGE_BYTES).then_some(relay.turns)),
+                None => (pool.clone(), None),
+            };
+            Box::pin(async move {
+                let turn = match turns {
+                    Some(turns) => Some(turns.lock_owned().await),
+                    None => None,
+                };
+                (pool.reserve(length).await, turn)
+            })
         });
-        let memory = ready!(wait.as_mut().poll(cx));
+        let (memory, turn) = ready!(wait.as_mut().poll(cx));
         self.reallocate(length, Some(memory));
+        self.turn = turn;
         Poll::Ready(())
+    }
+
+    /// Whether the buffer was made for its one frame, which is passed on.
+    pub(super) fn is_relayed(&self) -> bool {
+        self.relay.is_some() && self.holds_memory()
+    }
+
+    /// Empties the buffer. Its bytes keep their memory.
+    pub(super) fn take(&mut self) -> Bytes {
+        let frame = RelayedFrame {
+            bytes: std::mem::replace(&mut self.bytes, BytesMut::with_capacity(SMALL_BYTES)),
+            _turn: self.turn.take(),
+        };
+        match self.memory.take() {
+            Some(memory) => memory.attach(frame),
+            None => frame.bytes.freeze(),
+        }
     }
 
     /// Leaves the queue for memory, because [`InputBuffer::poll_grow`] is not called for a while.
@@ -91,7 +152,10 @@ impl InputBuffer {
     fn adapt(&mut self, was_full: bool, pool: &MemoryPool) {
         let capacity = self.bytes.capacity();
         let is_needed_elsewhere = |memory: &MemoryReservation| !memory.pool().has_spare();
-        if capacity > MAX_RETAINED_BUFFER || self.memory.as_ref().is_some_and(is_needed_elsewhere) {
+        if self.relay.is_some()
+            || capacity > MAX_RETAINED_BUFFER
+            || self.memory.as_ref().is_some_and(is_needed_elsewhere)
+        {
             self.release_spare();
         } else if was_full && capacity < READ_BUFFER_BUSY {
             let doubled = (2 * capacity).min(READ_BUFFER_BUSY);
@@ -114,5 +178,6 @@ impl InputBuffer {
         let mut bytes = BytesMut::with_capacity(capacity);
         bytes.extend_from_slice(&self.bytes);
         (self.bytes, self.memory, self.wait) = (bytes, memory, None);
+        self.turn = None;
     }
 }

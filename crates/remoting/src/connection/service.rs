@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use memory::MemoryBudget;
+use memory::{MemoryBudget, MemoryPool};
 use protocol::MAX_FRAME;
 
 use super::{Connection, RemotingRequestView};
@@ -31,6 +31,10 @@ pub struct ServerConfig {
     /// Memory for requests and unsent output; all ports of a process share it. Default: 256 MiB of
     /// its own.
     pub memory: MemoryBudget,
+    /// For a connection whose responses are passed on, see [`Connection::relay`]: a long frame waits
+    /// for memory of this pool before it is read, and the body of a response keeps that memory.
+    /// Default: none.
+    pub relay_pool: Option<MemoryPool>,
     /// Whether peers identify themselves by a certificate or through
     /// [`Connection::set_identified`]. Otherwise any request does it. Default: false.
     pub authenticates: bool,
@@ -55,6 +59,7 @@ impl Default for ServerConfig {
             max_connections: 10_000,
             idle: Duration::from_secs(120),
             memory: MemoryBudget::new(DEFAULT_BUDGET_BYTES),
+            relay_pool: None,
             authenticates: false,
             outbox_limit: 1024 * 1024,
             outbox_hard_limit: 64 * 1024 * 1024,

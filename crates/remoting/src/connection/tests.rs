@@ -760,3 +760,41 @@ async fn a_deferred_request_keeps_its_place_and_its_wait_is_no_idle_time() {
     }
     assert_eq!(rig.service.requests.load(Ordering::Relaxed), 6);
 }
+
+#[tokio::test(start_paused = true)]
+async fn relayed_responses_keep_their_memory_and_large_ones_are_read_in_turn() {
+    let pool = MemoryPool::new(8 << 20);
+    let config = ServerConfig {
+        relay_pool: Some(pool.clone()),
+        ..ServerConfig::default()
+    };
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let [near, far] = [(); 2].map(|()| Connection::detached(address, address));
+    let (near_end, far_end) = duplex(64 << 10);
+    for (connection, io, config) in [
+        (Arc::clone(&near), near_end, config),
+        (far, far_end, ServerConfig::default()),
+    ] {
+        tokio::spawn(async move { run(&connection, io, &config, &EchoService::default()).await });
+    }
+    let echo = async |bytes: usize| {
+        let request = RemotingCommand::request(ECHO).with_body(vec![7; bytes]);
+        let body = near
+            .invoke(request, Duration::from_secs(60))
+            .await
+            .unwrap()
+            .body;
+        assert!(body == vec![7; bytes]);
+        body
+    };
+    let (first, small) = (echo(500_000).await, echo(50_000).await);
+    assert_eq!(pool.used() / 1_000, 550);
+    let mut second = pin!(echo(400_000));
+    let early = tokio::time::timeout(Duration::from_secs(1), &mut second).await;
+    assert!(early.is_err());
+    drop((first, small));
+    let second = second.await;
+    assert_eq!(pool.used() / 1_000, 400);
+    drop(second);
+    assert_eq!(pool.used(), 0);
+}
