@@ -5,6 +5,7 @@
 mod addresses;
 pub(crate) mod bad_changes;
 pub(crate) mod chaos;
+mod claims;
 mod clients;
 pub(crate) mod clock;
 mod failover;
@@ -118,6 +119,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) taken_ports: BTreeSet<i64>,
     /// Why a StatefulSet can create no pods, by its name.
     pub(crate) no_pods: BTreeMap<String, String>,
+    /// Volumes that outlive their claims and wait for the next ones, by the name of the claim.
+    reserved_volumes: BTreeMap<String, String>,
 }
 
 /// The common state of a dledger group.
@@ -283,6 +286,7 @@ impl FakeKube {
             .map(|(k, v)| (k.clone(), v.clone()))
             .collect();
         state.run_deployments();
+        state.release_claims();
         let (mut wanted, mut away, mut keep) = (0, 0, BTreeSet::new());
         for (key, mut set) in sets {
             let revision = config_hash(set["spec"]["template"].to_string().as_bytes());
@@ -729,6 +733,7 @@ impl FakeKubeState {
         pod["metadata"]["namespace"] = json!(NAMESPACE);
         pod["metadata"]["uid"] = json!(format!("uid-{number}"));
         pod["metadata"]["labels"]["controller-revision-hash"] = json!(revision);
+        pod["metadata"]["labels"]["statefulset.kubernetes.io/pod-name"] = json!(name);
         pod["metadata"]["annotations"] = json!({"started-with": file});
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": set["metadata"]["name"], "uid": set["metadata"]["uid"]}]);
         pod["status"] = json!({"podIP": format!("10.0.{}.{}", number / 250, number % 250)});
@@ -800,6 +805,7 @@ impl FakeKubeState {
                 }
                 if !is_dry {
                     self.check_eviction_safety(name);
+                    self.pod_is_stopped(name);
                     self.objects.remove(&key);
                 }
                 respond(
@@ -841,21 +847,21 @@ impl FakeKubeState {
                     return respond(200, &object);
                 }
                 if plural == "persistentvolumeclaims" {
-                    self.volume_is_deleted(key);
+                    self.volume_is_deleted(name);
                     return respond(200, &object);
                 }
-                let orphans = body["propagationPolicy"] == "Orphan";
-                if plural == "statefulsets" && !orphans {
-                    self.group_is_removed(&key.2);
-                }
-                self.objects.remove(&key);
-                if plural == "statefulsets" && orphans {
-                    for ((plural, _, pod), object) in &mut self.objects {
-                        if plural == "pods" && split_pod_name(pod).0 == name {
-                            object["metadata"]["ownerReferences"] = json!([]);
-                        }
+                if plural == "pods" {
+                    self.pod_is_stopped(name);
+                } else if plural == "statefulsets" && body["propagationPolicy"] == "Orphan" {
+                    self.orphan_dependents(name);
+                } else if plural == "statefulsets" {
+                    self.group_is_removed(name);
+                    let policy = &object["spec"]["persistentVolumeClaimRetentionPolicy"];
+                    if policy["whenDeleted"] != "Delete" {
+                        self.pods_are_stopped(name, 0);
                     }
                 }
+                self.objects.remove(&key);
                 respond(200, &object)
             }
             (&Method::PUT, Some(object)) => {
@@ -866,47 +872,6 @@ impl FakeKubeState {
                 respond(200, &self.objects[&key])
             }
             (method, _) => panic!("{method} {plural}/{name}"),
-        }
-    }
-
-    /// Makes the claim of a pod, and gives its volume the size that it asks for.
-    fn provide_volume(&mut self, set: &Value, pod: &str) {
-        let key = self::key("persistentvolumeclaims", &format!("data-{pod}"));
-        let there = self.objects.get(&key).cloned();
-        // Kubernetes keeps a deleted claim until no pod uses it.
-        let is_used = self.objects.contains_key(&self::key("pods", pod));
-        let there = there.filter(|c| is_used || c["metadata"]["deletionTimestamp"].is_null());
-        let mut claim = there.unwrap_or_else(|| {
-            let mut claim = set["spec"]["volumeClaimTemplates"][0].clone();
-            claim["metadata"]["name"] = json!(key.2);
-            claim["metadata"]["uid"] = json!(format!("uid-{}", self.number()));
-            claim
-        });
-        let size = claim["spec"]["resources"]["requests"]["storage"].clone();
-        claim["status"] = json!({"phase": "Bound", "capacity": {"storage": size}});
-        self.put(key, claim);
-    }
-
-    /// The last whole copy of a group must stay, and so must the one that the others copy.
-    fn volume_is_deleted(&mut self, claim: FakeObjectKey) {
-        let pod = claim.2.trim_start_matches("data-").to_owned();
-        let (set, ordinal) = split_pod_name(&pod);
-        let leads = match self.elected.get(&set) {
-            Some(group) => group.leader.as_deref() == Some(&format!("n{ordinal}")),
-            None => self
-                .elected_master(&set)
-                .map_or(ordinal == "0", |master| master == pod),
-        };
-        let pods = self.objects.keys().filter(|(plural, ..)| plural == "pods");
-        let mut others = pods.filter(|(.., name)| *name != pod && split_pod_name(name).0 == set);
-        let is_whole = |name: &str| self.running(name).is_some() && !self.behind.contains_key(name);
-        let is_needed = leads || !others.any(|(.., name)| is_whole(name));
-        if is_needed && !self.is_on_lost_node(&pod) {
-            let violation = format!("{pod} loses its volume, and nobody has a copy");
-            self.violations.push(violation);
-        }
-        if let Some(claim) = self.objects.get_mut(&claim) {
-            claim["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
     }
 
@@ -1017,6 +982,9 @@ impl FakeKubeState {
                 object["spec"]["clusterIP"] = self.new_cluster_ip();
             }
         }
+        if key.0 == "statefulsets" {
+            self.pods_are_stopped(&key.2, object["spec"]["replicas"].as_i64().unwrap());
+        }
         self.applied.insert(key.clone(), body);
         self.put(key.clone(), object);
         respond(200, &self.objects[&key])
@@ -1078,7 +1046,7 @@ fn merge(object: &mut Value, patch: &Value) {
 }
 
 /// RFC 7396: as [`merge`], and a null removes a field.
-fn merge_patch(object: &mut Value, patch: &Value) {
+pub(crate) fn merge_patch(object: &mut Value, patch: &Value) {
     let Some(patch) = patch.as_object() else {
         *object = patch.clone();
         return;

@@ -81,7 +81,7 @@ capabilities: {drop: [ALL]}
   verbs: [create]
 - apiGroups: [""]
   resources: [persistentvolumeclaims] # patch: to let volumes grow; delete: to replace a volume whose disk is gone
-  verbs: [get, list, patch, delete]
+  verbs: [get, list, watch, patch, delete]
 - apiGroups: [""]
   resources: [events]        # to find out why a pod is not created or does not start
   verbs: [list]

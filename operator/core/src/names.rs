@@ -60,6 +60,12 @@ pub fn group_of(pod: &str) -> Option<i32> {
     owner.ends_with("-broker").then(|| group.parse().ok())?
 }
 
+/// Whether a pod belongs to this StatefulSet.
+pub(crate) fn is_pod_of(pod: &str, stateful_set: &str) -> bool {
+    pod.rsplit_once('-')
+        .is_some_and(|(owner, _)| owner == stateful_set)
+}
+
 /// The number of a pod in its StatefulSet.
 pub fn ordinal_of(pod: &str) -> Option<i32> {
     pod.rsplit_once('-')?.1.parse().ok()

@@ -36,10 +36,12 @@ mod observed;
 pub(crate) mod parallel_restart;
 mod rebuild;
 mod resize;
+mod retention;
 mod rollback;
 pub mod scaling;
 mod security;
 mod send_check;
+mod terminating_claims;
 mod update;
 
 use std::collections::BTreeMap;
@@ -58,9 +60,11 @@ pub use observed::{
 pub use rebuild::REBUILD_REFUSED;
 pub(crate) use rebuild::stranded_remedy;
 pub use resize::QUORUM_AT_RISK;
+pub use retention::ClaimUpdate;
 pub use rollback::{ROLLBACK_REFUSED, ROLLED_BACK};
 pub use security::{SECRET_NOT_USABLE, effective_security};
 pub use send_check::required_send_checks;
+pub use terminating_claims::postpone_stops;
 pub use update::settings_version;
 
 use self::gate::{GatedStep, SafetyGate, StepRisk};
@@ -139,6 +143,8 @@ pub struct ReconcilePlan {
     pub configure: Vec<BrokerConfigUpdate>,
     /// StatefulSets whose volumes should be larger.
     pub grow: Vec<VolumeExpansion>,
+    /// Claims whose owners or notes have to change.
+    pub claim_updates: Vec<ClaimUpdate>,
     /// Steps that add or remove broker groups.
     pub scaling: ScalingPlan,
     /// Steps that take broker groups over from Apache RocketMQ.
@@ -282,6 +288,7 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
 /// Decides what may be done now.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
+    let postponed = terminating_claims::postpone_stops(&mut cluster, observed);
     let mut guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
     let mut refusals: Vec<RejectedSpecChange> = reject_dledger_switch(&cluster, observed)
@@ -330,6 +337,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         (observed.pod(name)).is_some_and(|pod| pod.ignored && !pod.ready)
     });
     scaling::lost::annotate(&cluster, observed, wanted_groups, &mut objects);
+    let claim_updates = retention::apply(&cluster, observed, scaling.released, &mut objects);
     let grow = keep_claims(&mut objects, observed, &mut refusals);
     refusals.extend(
         observed
@@ -362,6 +370,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         rebuild::ReplicaRebuildPlan::default()
     };
     refusals.extend(rebuilds.refusals);
+    // First, so that their commands are not cut off.
+    let claims = terminating_claims::protect(&cluster, observed, &roll.outdated, &mut objects);
+    let refusals = [claims, refusals].concat();
     let restarts: Vec<_> = roll
         .restart
         .into_iter()
@@ -385,6 +396,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             roll.waiting
         } else {
             (migration.waiting.clone())
+                .or(postponed)
                 .or(staged.waiting)
                 .or(images.waiting)
                 .or(roll.waiting)
@@ -396,6 +408,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         },
         configure: if acts { configure } else { Vec::new() },
         grow,
+        claim_updates: if acts { claim_updates } else { Vec::new() },
         image_checks: images.pods,
         changes_record,
         cluster,
@@ -504,10 +517,7 @@ fn keep_claims(
 
 /// The size of the smallest existing claim of a StatefulSet.
 fn smallest_claim<'a>(observed: &'a ObservedCluster, set: &str) -> Option<&'a String> {
-    let is_own = |pod: &str| pod.rsplit_once('-').is_some_and(|(owner, _)| owner == set);
-    let own = observed.claims.iter().filter(|(pod, _)| is_own(pod));
-    own.map(|(_, claim)| &claim.size)
-        .min_by_key(|size| size_bytes(size))
+    (observed.claims_of(set).map(|(_, claim)| &claim.size)).min_by_key(|size| size_bytes(size))
 }
 
 fn smaller(size: Option<String>, other: Option<&String>) -> Option<String> {
@@ -602,7 +612,7 @@ fn plan_rolling_restart(
     observed: &ObservedCluster,
 ) -> RollingRestartPlan {
     let mut roll = RollingRestartPlan::default();
-    // A pod that a user wants to be restarted without any check.
+    // A pod that a user wants to be restarted without the other checks.
     let mut at_once: Option<PodRestart> = None;
     // Candidates, the least harmful first: pods that cannot run, pods that are not ready, ready
     // pods.
@@ -689,6 +699,10 @@ fn plan_rolling_restart(
             pod: name.clone(),
             why: why.clone(),
         });
+        if let Err(blocker) = gate.check(GatedStep::StopPod(&wanted)) {
+            held.get_or_insert(blocker.why);
+            continue;
+        }
         if pod.restart == Some(PodRestartUrgency::Now) {
             at_once.get_or_insert_with(|| PodRestart {
                 pod: name.clone(),

@@ -9,7 +9,8 @@ use operator_core::build::{BACKUP_PORT, BROKER_PORT, ClusterComponent, NAME_SERV
 use operator_core::names;
 use operator_core::plan::scaling::required_reports;
 use operator_core::plan::{
-    ObservedCluster, desired_pods, migration, recorded_controllers, required_send_checks,
+    ObservedCluster, desired_pods, migration, postpone_stops, recorded_controllers,
+    required_send_checks,
 };
 use operator_core::ports::host_port;
 use operator_core::validate::ValidatedClusterSpec;
@@ -26,6 +27,10 @@ pub async fn observe(
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
+    // Servers that the spec stops may have to go on running.
+    let mut cluster = cluster.clone();
+    postpone_stops(&mut cluster, observed);
+    let cluster = &cluster;
     let asks = required_reports(cluster, observed);
     let mut request = InspectServersRequest {
         inventory: asks.inventory,

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use futures::{FutureExt, StreamExt, future};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::core::{DeserializeGuard, NamespaceResourceScope, PartialObjectMeta};
@@ -151,6 +151,12 @@ async fn controller(
         .watches(
             api::<PartialObjectMeta<Pod>>(&context, namespace),
             owned,
+            map_to_cluster(&context),
+        )
+        .watches(
+            api::<PartialObjectMeta<PersistentVolumeClaim>>(&context, namespace),
+            // A claim begins with the labels of a selector.
+            watcher::Config::default().labels(LABEL_CLUSTER),
             map_to_cluster(&context),
         )
         .graceful_shutdown_on(async move { shutdown.cancelled().await })
@@ -404,6 +410,7 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && plan.migration.is_converged()
         && plan.configure.is_empty()
         && plan.grow.is_empty()
+        && plan.claim_updates.is_empty()
         && plan.update.is_none()
         && plan.image_checks.is_empty()
         && !plan.changes_record
@@ -428,7 +435,8 @@ async fn execute(
     plan: &ReconcilePlan,
     seen: &ClusterSnapshot,
 ) -> Result<ReconcilePlanOutcome, Error> {
-    let (changed, refused) = apply::apply(context, cluster, &plan.objects, seen).await?;
+    let (changed, mut refused) = apply::apply(context, cluster, &plan.objects, seen).await?;
+    refused.extend(volumes::update_claims(context, cluster, &plan.claim_updates).await?);
     let mut done = ReconcilePlanOutcome {
         requests: operator_executor::execute(&*seen.servers, plan, &seen.observed).await,
         ..ReconcilePlanOutcome::default()

@@ -164,7 +164,6 @@ async fn claims(
     let mut claims = claims
         .during(|| "list persistentvolumeclaims".to_owned())?
         .items;
-    claims.retain(|claim| claim.metadata.deletion_timestamp.is_none());
     claims.iter_mut().for_each(strip_managed_fields);
     Ok(claims)
 }
@@ -195,6 +194,7 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
         metadata: claim.metadata.clone(),
         size: sizes.max_by_key(|size| size_bytes(size))?,
         needs_remount,
+        volume: (claim.spec.as_ref()).and_then(|spec| spec.volume_name.clone()),
     };
     Some((name.to_owned(), observed))
 }

@@ -1,6 +1,7 @@
 //! Complete reconciles against the simulated Kubernetes in `fixtures`.
 
 mod bad_changes;
+mod deletions;
 mod failover;
 mod fleet;
 mod migration;
@@ -47,7 +48,8 @@ async fn reconcile_once(
 ) -> Result<Action, Error> {
     let object = fake.get("rocketclusters", name).unwrap();
     let object: RocketClusterParseResult = serde_json::from_value(object).unwrap();
-    reconcile(Arc::new(object), context.clone()).await
+    // Without optimization, each caller would keep copies of this large future on the stack.
+    Box::pin(reconcile(Arc::new(object), context.clone())).await
 }
 
 fn condition(fake: &FakeKube, name: &str, kind: &str) -> (String, String, String) {

@@ -1,4 +1,4 @@
-//! Lets volumes grow, labels their claims, and replaces lost ones.
+//! Lets volumes grow, updates the metadata of their claims, and replaces lost ones.
 //!
 //! The claim templates of a StatefulSet cannot be changed. So the claims are changed first. When
 //! all volumes have the new size, the StatefulSet is deleted without its pods and made again. Every
@@ -14,14 +14,14 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt};
 use operator_core::api::RocketCluster;
-use operator_core::build::{CLAIM, ClusterComponent, LABEL_CLUSTER};
+use operator_core::build::{ANNOTATION_RELEASED, CLAIM, ClusterComponent, LABEL_CLUSTER};
 use operator_core::plan::group::ObservedBrokerGroup;
 use operator_core::plan::{
-    ObservedCluster, PodRestart, ReconcilePlan, RejectedSpecChange, VolumeExpansion, desired_pods,
-    requested_size,
+    ClaimUpdate, ObservedCluster, PodRestart, ReconcilePlan, RejectedSpecChange, VolumeExpansion,
+    desired_pods, requested_size,
 };
 use operator_core::validate::size_bytes;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::apply::{self, PodRemovalMode, PodRemovalOutcome};
 use super::reference;
@@ -63,7 +63,8 @@ pub(super) async fn label(
     let mut refusal = None;
     let wanted = &cluster.spec.labels;
     let keys = Vec::from_iter(wanted.keys().map(String::as_str)).join(",");
-    for meta in observed.claims.values().map(|claim| &claim.metadata) {
+    let claims = observed.claims.values().filter(|c| !c.is_terminating());
+    for meta in claims.map(|claim| &claim.metadata) {
         let before = meta
             .annotations
             .iter()
@@ -80,30 +81,67 @@ pub(super) async fn label(
         let note = json!({ANNOTATION_LABELS: Some(&keys).filter(|keys| !keys.is_empty())});
         let patch = json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": note}});
         let name = meta.name.as_deref().unwrap_or_default();
-        // No watch reports a claim.
-        let namespace = cluster.namespace().unwrap_or_default();
-        context
-            .snapshots
-            .invalidate(&namespace, &cluster.name_any());
-        let claims = api::<PersistentVolumeClaim>(context, cluster);
-        let labelled = match claims
-            .patch(name, &PatchParams::default(), &Patch::Merge(patch))
-            .await
-        {
-            Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
-            labelled => labelled.map(drop),
-        };
-        match labelled.during(|| format!("label {name}")) {
-            Err(error) if error.is_permanent() => {
-                refusal.get_or_insert_with(|| RejectedSpecChange {
-                    reason: "ObjectRefused",
-                    message: format!("{error}. Remedy: allow this, or change spec.labels"),
-                });
-            }
-            labelled => labelled?,
-        }
+        let remedy = "allow this, or change spec.labels";
+        refusal = refusal.or(patch_claim(context, cluster, name, patch, "label", remedy).await?);
     }
     Ok(refusal)
+}
+
+/// Changes the owners and notes of claims. Returns why Kubernetes refuses that, if it does.
+pub(super) async fn update_claims(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    updates: &[ClaimUpdate],
+) -> Result<Option<RejectedSpecChange>, Error> {
+    let mut refusal = None;
+    for update in updates {
+        let patch = json!({"metadata": {
+            "resourceVersion": update.resource_version,
+            "ownerReferences": update.owners,
+            "annotations": {ANNOTATION_RELEASED: update.is_released.then_some("true")},
+        }});
+        let patched = patch_claim(
+            context,
+            cluster,
+            &update.name,
+            patch,
+            "update",
+            "allow this",
+        );
+        refusal = refusal.or(patched.await?);
+    }
+    Ok(refusal)
+}
+
+/// Sends a merge patch. If the claim has changed meanwhile, the next reconcile decides again.
+async fn patch_claim(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    name: &str,
+    patch: Value,
+    verb: &str,
+    remedy: &str,
+) -> Result<Option<RejectedSpecChange>, Error> {
+    // The watch may report the change only after the next reconcile.
+    let namespace = cluster.namespace().unwrap_or_default();
+    context
+        .snapshots
+        .invalidate(&namespace, &cluster.name_any());
+    let claims = api::<PersistentVolumeClaim>(context, cluster);
+    let patched = match claims
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await
+    {
+        Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
+        patched => patched.map(drop),
+    };
+    match patched.during(|| format!("{verb} {name}")) {
+        Err(error) if error.is_permanent() => Ok(Some(RejectedSpecChange {
+            reason: "ObjectRefused",
+            message: format!("{error}. Remedy: {remedy}"),
+        })),
+        patched => patched.map(|()| None),
+    }
 }
 
 /// Lets volumes grow that should be larger.

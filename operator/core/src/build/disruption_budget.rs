@@ -11,7 +11,7 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{ClusterComponent, LABEL_GROUP, meta, names, selector};
+use super::{ClusterComponent, LABEL_GROUP, LABEL_POD_NAME, meta, names, selector};
 use crate::api::{ClusterMode, DataDurability};
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
@@ -87,6 +87,32 @@ fn of_stateful_set(
             // Otherwise a broker that is not ready would keep its node from being drained. But
             // during an election no member may be ready, and all of them are needed.
             unhealthy_pod_eviction_policy: (!elects).then(|| "AlwaysAllow".to_owned()),
+        }),
+        ..PodDisruptionBudget::default()
+    }
+}
+
+/// An additional budget, with which Kubernetes does not evict this pod, whether it is ready or not.
+/// The other pods of its group keep what their budget allows.
+pub(crate) fn of_pod(
+    cluster: &ValidatedClusterSpec,
+    pod: &str,
+    component: ClusterComponent,
+) -> PodDisruptionBudget {
+    PodDisruptionBudget {
+        metadata: meta(
+            cluster,
+            pod.to_owned(),
+            Some(component),
+            names::group_of(pod),
+        ),
+        spec: Some(PodDisruptionBudgetSpec {
+            min_available: Some(IntOrString::Int(1)),
+            selector: Some(LabelSelector {
+                match_labels: Some([(LABEL_POD_NAME.to_owned(), pod.to_owned())].into()),
+                match_expressions: None,
+            }),
+            ..PodDisruptionBudgetSpec::default()
         }),
         ..PodDisruptionBudget::default()
     }

@@ -117,8 +117,10 @@ pub const ANNOTATION_CLOSED: &str = "rocketcluster.io/closed";
 /// On the StatefulSet of a broker group: how far failover has come. On that of the name servers:
 /// how many of them host the controller.
 pub const ANNOTATION_FAILOVER: &str = "rocketcluster.io/failover";
-/// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without any
-/// check.
+/// On a volume claim: its broker group was drained or given up, and may be removed.
+pub const ANNOTATION_RELEASED: &str = "rocketcluster.io/released";
+/// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without
+/// them.
 pub const ANNOTATION_RESTART: &str = "rocketcluster.io/restart";
 /// On a pod: rolling restarts do not wait for it.
 pub const ANNOTATION_IGNORE: &str = "rocketcluster.io/ignore";

@@ -19,7 +19,7 @@ use super::{
     security, selector,
 };
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
-use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
+use crate::validate::ValidatedClusterSpec;
 
 /// Seconds that a name server has for its stop; it only closes connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
@@ -106,12 +106,6 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
             .unwrap_or_else(|| pod::requests("100m", "128Mi")),
         overrides: &spec.pod,
     });
-    let closed = spec.closed.get(&group);
-    let mut storage = spec.storage.clone();
-    if closed == Some(&BrokerGroupCloseReason::Leaving) {
-        // The StatefulSet will be deleted, but for the user this is scaling.
-        storage.when_deleted = storage.when_scaled;
-    }
     let mut set = stateful_set(
         cluster,
         ClusterComponent::Broker,
@@ -119,9 +113,9 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         &names::broker_group(&cluster.name, group),
         spec.replicas(group),
         template,
-        &storage,
+        &spec.storage,
     );
-    if let Some(closed) = closed {
+    if let Some(closed) = spec.closed.get(&group) {
         let annotations = set.metadata.annotations.get_or_insert_default();
         annotations.insert(ANNOTATION_CLOSED.to_owned(), closed.as_str().to_owned());
     }

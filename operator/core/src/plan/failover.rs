@@ -169,12 +169,15 @@ fn check_quiet(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Re
 }
 
 /// The same, and every broker of this group has caught up, even one that a user lets rolling
-/// restarts ignore.
+/// restarts ignore. They may all be stopped.
 fn check_caught_up(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
 ) -> Result<(), String> {
+    let set = names::broker_group(&cluster.name, group.group);
+    let may_stop = SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set));
+    may_stop.map_err(|blocker| blocker.why)?;
     check_quiet(cluster, observed)?;
     (desired_pods(cluster).iter())
         .filter(|pod| pod.component == ClusterComponent::Broker && pod.group == group.group)

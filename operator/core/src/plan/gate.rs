@@ -1,8 +1,8 @@
 //! The one place that says whether a disruptive step may be taken now (`docs/guarantees.md`).
 //!
 //! The other modules of a plan find the next step towards the spec, and [`SafetyGate::check`] holds
-//! it against the rules. A step that is held back holds back nothing else. The only way around the
-//! gate is the annotation `rocketcluster.io/restart: now`.
+//! it against the rules. A step that is held back holds back nothing else. The annotation
+//! `rocketcluster.io/restart: now` skips all rules but that of [`GatedStep::StopPod`].
 
 mod availability;
 mod data;
@@ -14,12 +14,17 @@ pub(super) use self::availability::may_take_messages;
 use super::group::ObservedBrokerGroup;
 use super::scaling::{MasterMetadataInventories, masters};
 use super::{DesiredPod, ObservedCluster, ObservedPod, OutdatedPod, check_healthy, send_check};
+use crate::names;
 use crate::text::list;
 use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
 
 /// A step that can cost availability, protection, messages or their order.
 #[derive(Clone, Copy)]
 pub(super) enum GatedStep<'a> {
+    /// End a pod, for whatever reason. If its claim is being deleted, that deletes its volume.
+    StopPod(&'a DesiredPod),
+    /// End several pods of this StatefulSet at once, or one of them for good.
+    StopPods(&'a str),
     /// Restart a broker.
     RestartBroker(&'a DesiredPod, &'a ObservedPod),
     /// Restart a broker so that its group takes no messages, together with those of `others`.
@@ -121,6 +126,8 @@ impl<'a> SafetyGate<'a> {
     /// Whether the step may be taken now.
     pub(super) fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
         match step {
+            GatedStep::StopPod(wanted) => self.keeps_claim(wanted),
+            GatedStep::StopPods(set) => self.keeps_claims(set),
             GatedStep::RestartBroker(wanted, pod) => {
                 self.keeps_quorum(wanted, pod)?;
                 self.restart_keeps_queues(wanted, pod)?;
@@ -135,22 +142,31 @@ impl<'a> SafetyGate<'a> {
                 self.has_proven_image()?;
                 self.keeps_controller(outdated)
             }
-            GatedStep::ChangeMode(wanted) => self.keeps_last_master(wanted),
+            GatedStep::ChangeMode(wanted) => {
+                self.keeps_claims(&wanted.stateful_set)?;
+                self.keeps_last_master(wanted)
+            }
             GatedStep::Fence(pod) => self.fence_keeps_queues(pod),
             GatedStep::CloseGroup { group, staying } => self.close_keeps_queues(group, staying),
             GatedStep::MoveQueues(group) => self.keeps_keys(group),
-            GatedStep::RemoveGroup(group) => self.is_drained(group),
-            GatedStep::GiveUpGroup(group) => self.is_given_up(group),
+            GatedStep::RemoveGroup(group) => {
+                self.is_drained(group)?;
+                self.keeps_retained_claims(group)
+            }
+            GatedStep::GiveUpGroup(group) => {
+                self.is_given_up(group)?;
+                self.keeps_retained_claims(group)
+            }
             GatedStep::RemoveSlave(group) => self.can_spare_slave(group),
             GatedStep::RemoveMember(group, id) => availability::can_spare_member(group, id),
             GatedStep::DeleteVolume(wanted, pod) if pod.is_stranded() => {
                 self.is_loss_accepted(wanted, pod)
             }
-            GatedStep::DeleteVolume(wanted, pod) => {
-                self.has_other_copies(wanted, pod)?;
-                self.keeps_quorum(wanted, pod)
+            GatedStep::DeleteVolume(wanted, pod) => self.can_spare_volume(wanted, pod),
+            GatedStep::CloseSource(group) => {
+                self.keeps_claims(&names::broker_group(&self.cluster.name, group))?;
+                self.can_replace_source(group)
             }
-            GatedStep::CloseSource(group) => self.can_replace_source(group),
             GatedStep::TakeOver(group) => self.has_all_of_source(group),
             GatedStep::ChangeTls(next) => self.keeps_protection(next),
         }

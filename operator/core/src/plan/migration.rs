@@ -183,6 +183,8 @@ pub(super) fn promotion(
         );
         let stateful_set = names::broker_group(&cluster.name, group);
         let revision = target_revision(observed.stateful_set(&stateful_set))?;
+        let gate = SafetyGate::new(cluster, observed);
+        gate.check(GatedStep::StopPods(&stateful_set)).ok()?;
         (is_slave && outdated.iter().any(|old| old.pod == pod.name)).then(|| PodRestart {
             pod: pod.name.clone(),
             evict: false,

@@ -78,6 +78,36 @@ impl ObservedCluster {
         hibernate::size(self.stateful_set(stateful_set)?)
     }
 
+    /// The same, or what its pods need while the StatefulSet is being made again.
+    pub(super) fn running_size(&self, stateful_set: &str) -> Option<i32> {
+        self.replicas_of(stateful_set).or_else(|| {
+            let pods = (self.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, stateful_set));
+            Some(pods.filter_map(|pod| names::ordinal_of(&pod.name)).max()? + 1)
+        })
+    }
+
+    /// The claims of a StatefulSet that are not being deleted, with the names of their pods.
+    pub(super) fn claims_of<'a>(
+        &'a self,
+        stateful_set: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> {
+        let from = self
+            .claims
+            .range(format!("{stateful_set}-")..format!("{stateful_set}."));
+        from.filter(move |(pod, claim)| {
+            names::is_pod_of(pod, stateful_set) && !claim.is_terminating()
+        })
+    }
+
+    /// The pod with the name of its PersistentVolume, if its claim is being deleted and waits only
+    /// for the end of this pod. Kubernetes does not wait for a pod without a node.
+    pub(super) fn claim_holder(&self, pod: &str) -> Option<(&ObservedPod, &str)> {
+        let claim = self.claims.get(pod).filter(|c| c.is_terminating())?;
+        let is_placed = |pod: &&ObservedPod| pod.node.is_some() || pod.ip.is_some();
+        let pod = self.pod(pod).filter(|pod| !pod.terminating);
+        pod.filter(is_placed).zip(claim.volume.as_deref())
+    }
+
     /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing
     /// for a moment, while its pods run.
     pub fn groups(&self) -> impl Iterator<Item = i32> {
@@ -94,7 +124,7 @@ impl ObservedCluster {
     }
 }
 
-/// A volume claim that is not being deleted.
+/// A volume claim.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedClaim {
     pub metadata: ObjectMeta,
@@ -102,6 +132,15 @@ pub struct ObservedClaim {
     pub size: String,
     /// Its volume has grown, and the file system does not follow while the pod runs.
     pub needs_remount: bool,
+    /// The name of its PersistentVolume, once it is bound.
+    pub volume: Option<String>,
+}
+
+impl ObservedClaim {
+    /// Whether it is being deleted.
+    pub fn is_terminating(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
 }
 
 /// What Kubernetes reports about the console.
@@ -193,7 +232,7 @@ impl ObservedPod {
 pub enum PodRestartUrgency {
     /// When the checks of a rolling restart allow it.
     InTurn,
-    /// At once, without any check.
+    /// At once, unless its volume would go with it.
     Now,
 }
 

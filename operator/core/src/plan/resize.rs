@@ -35,7 +35,20 @@ pub(super) fn plan_resize(
     let mut staged = BrokerGroupResizePlan::default();
     let wanted = cluster.broker.replicas_per_group;
     for group in 0..cluster.broker.groups {
-        let Some(live) = observed.replicas_of(&names::broker_group(&cluster.name, group)) else {
+        let set = names::broker_group(&cluster.name, group);
+        if let Some(live) = observed.running_size(&set).filter(|live| *live > wanted)
+            && let Err(blocker) =
+                SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set))
+        {
+            cluster.broker.staged.insert(group, live);
+            let name = cluster.broker.name(group);
+            wait(
+                &mut staged,
+                format!("{name} keeps its size: {}", blocker.why),
+            );
+            continue;
+        }
+        let Some(live) = observed.replicas_of(&set) else {
             continue;
         };
         cluster.broker.staged.insert(group, live);

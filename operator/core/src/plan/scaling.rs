@@ -9,7 +9,8 @@
 //! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
 //!    queues.
 //! 2. It takes no new messages. Clients hear that with their next routes.
-//! 3. When no message has arrived for a while and consumers have read everything, it is removed.
+//! 3. When no message has arrived for a while and consumers have read everything, its volumes are
+//!    released (`retention`), and it is removed.
 //!
 //! A group whose master is gone can do none of this. It is removed when the user gives it up in
 //! `lostBrokerGroups`.
@@ -26,7 +27,7 @@ use protocol::body::{TopicConfig, UnreadMessages};
 
 use self::lost::{LostBrokerGroupEntry, MIN_ABSENCE_SECONDS};
 use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk, may_take_messages};
-use super::{ObservedCluster, parallel_restart};
+use super::{ObservedCluster, parallel_restart, retention};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::build::ANNOTATION_CLOSED;
 use crate::names;
@@ -181,6 +182,8 @@ pub struct ScalingPlan {
     /// Order topics to set in the name servers: each lists its queues as `broker-0:4;broker-1:4`.
     pub orders: BTreeMap<String, String>,
     pub scale_in: Option<ScaleInProgress>,
+    /// The group that may go, and whose volumes are being released.
+    pub(super) released: Option<i32>,
     /// What a new group is waiting for.
     pub waiting: Option<String>,
 }
@@ -219,13 +222,21 @@ pub(super) fn scale(
     observed: &ObservedCluster,
     acts: bool,
 ) -> ScalingPlan {
-    let (wanted, there) = (cluster.broker.groups, existing_group_count(observed));
+    let (wanted, mut there) = (cluster.broker.groups, existing_group_count(observed));
+    if cluster.broker.migration.is_none() {
+        there = there.max(retention::kept_group_count(observed));
+    }
     cluster.broker.groups = wanted.max(there);
     let notes = observed.groups().filter_map(|group| {
         let closed = recorded_close_reason(cluster, observed, group)?;
         Some((group, closed))
     });
-    cluster.broker.closed = notes.collect();
+    // A group that starts only to be drained takes no messages. It has not passed the checks of one
+    // that is leaving.
+    let running: BTreeSet<i32> = observed.groups().collect();
+    let revived = (wanted..there).filter(|group| !running.contains(group));
+    let revived = revived.map(|group| (group, BrokerGroupCloseReason::Joining));
+    cluster.broker.closed = notes.chain(revived).collect();
     if !acts {
         return ScalingPlan::default();
     }
@@ -496,16 +507,7 @@ impl ScalingPlanner<'_> {
         let entry = lost::entry(self.cluster, self.observed, group);
         let absent_since = lost::absent_since(self.cluster, self.observed, group);
         if self.check(GatedStep::GiveUpGroup(group)).is_ok() {
-            if is_closed {
-                self.remove(group, &mut scale_in);
-            } else {
-                // A closed group keeps its volumes when its StatefulSet is deleted.
-                self.cluster
-                    .broker
-                    .closed
-                    .insert(group, BrokerGroupCloseReason::Leaving);
-                scale_in.step = ScaleInStep::Removing;
-            }
+            self.remove(group, is_closed, &mut scale_in);
             self.scaling.scale_in = Some(scale_in);
             return;
         }
@@ -573,7 +575,7 @@ impl ScalingPlanner<'_> {
         if is_closed {
             scale_in.left = remaining_backlog(self.cluster, self.observed, group);
             match self.check(GatedStep::RemoveGroup(group)) {
-                Ok(()) if ready => self.remove(group, &mut scale_in),
+                Ok(()) if ready => self.remove(group, is_closed, &mut scale_in),
                 // The status names the unread messages in detail.
                 Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                     scale_in.waiting = Some(blocker.why);
@@ -584,9 +586,16 @@ impl ScalingPlanner<'_> {
         self.scaling.scale_in = Some(scale_in);
     }
 
-    fn remove(&mut self, group: i32, scale_in: &mut ScaleInProgress) {
-        self.cluster.broker.closed.remove(&group);
-        self.cluster.broker.groups = group;
+    /// Takes the next step with a group that the gate lets go.
+    fn remove(&mut self, group: i32, is_closed: bool, scale_in: &mut ScaleInProgress) {
+        if is_closed && retention::is_released(self.cluster, self.observed, group) {
+            self.cluster.broker.closed.remove(&group);
+            self.cluster.broker.groups = group;
+        } else {
+            let closed = &mut self.cluster.broker.closed;
+            closed.insert(group, BrokerGroupCloseReason::Leaving);
+            self.scaling.released = Some(group);
+        }
         scale_in.step = ScaleInStep::Removing;
     }
 }

@@ -34,7 +34,7 @@ fn topics(fake: &FakeKube, group: i32) -> Vec<String> {
         .unwrap_or_default()
 }
 
-fn unread(fake: &FakeKube, group: i32, consumers: &str, messages: i64, online: bool) {
+pub(super) fn unread(fake: &FakeKube, group: i32, consumers: &str, messages: i64, online: bool) {
     let unread = UnreadMessages {
         groups: vec![UnreadByGroup {
             group: consumers.to_owned(),

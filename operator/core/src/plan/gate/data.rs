@@ -1,9 +1,9 @@
 //! Nothing is deleted that is still needed, and nothing on old or foreign evidence.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
-use crate::api::BrokerStatusRole;
+use crate::api::{BrokerStatusRole, VolumeRetentionPolicy};
 use crate::build::{
-    ANNOTATION_REBUILD, ClusterComponent, PERM_READ_ONLY, PERMISSION, REBUILD_ACCEPT_LOSS,
+    ANNOTATION_REBUILD, CLAIM, ClusterComponent, PERM_READ_ONLY, PERMISSION, REBUILD_ACCEPT_LOSS,
 };
 use crate::names;
 use crate::plan::group::ObservedBrokerGroup;
@@ -15,6 +15,10 @@ use crate::plan::{
     target_revision,
 };
 use crate::validate::FailoverStage;
+
+fn is_being_deleted(pod: &str) -> String {
+    format!("the claim {CLAIM}-{pod} is being deleted")
+}
 
 impl SafetyGate<'_> {
     /// All brokers of the group take no messages, none has arrived for a while, and all are read.
@@ -83,6 +87,10 @@ impl SafetyGate<'_> {
             let why = format!("{master} runs with its new settings");
             return StepRisk::LastWritableQueue.waits(why);
         }
+        // After the loss of its volume, it copies the log from a slave before it is ready.
+        if !pod.ready {
+            return StepRisk::LastCopy.waits(format!("{master} is ready"));
+        }
         caught_up(&Vec::from_iter(1..cluster.broker.replicas(group.group) - 1))
     }
 
@@ -129,12 +137,51 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// All other brokers of the group are healthy and have every message.
-    pub(super) fn has_other_copies(
+    /// A pod that keeps a deleted claim ends only when it could get an empty volume.
+    pub(super) fn keeps_claim(&self, wanted: &DesiredPod) -> Result<(), StepBlocker> {
+        let Some((pod, _)) = self.observed.claim_holder(&wanted.pod) else {
+            return Ok(());
+        };
+        self.can_spare_volume(wanted, pod).or_else(|blocker| {
+            StepRisk::LastCopy.waits(format!(
+                "the claim {CLAIM}-{} is being deleted, and its pod is left running to keep it: {}",
+                pod.name, blocker.why
+            ))
+        })
+    }
+
+    /// No pod of a StatefulSet keeps a deleted claim. The other pods count, too: they have the
+    /// copies that will be left.
+    pub(super) fn keeps_claims(&self, set: &str) -> Result<(), StepBlocker> {
+        let mut pods = self.observed.claims.keys();
+        pods.find(|pod| self.observed.claim_holder(pod).is_some() && names::is_pod_of(pod, set))
+            .map_or(Ok(()), |pod| {
+                StepRisk::LastCopy.waits(is_being_deleted(pod))
+            })
+    }
+
+    /// A group goes with its claims only if the spec says so.
+    pub(super) fn keeps_retained_claims(&self, group: i32) -> Result<(), StepBlocker> {
+        match self.cluster.broker.storage.when_scaled {
+            VolumeRetentionPolicy::Delete => Ok(()),
+            VolumeRetentionPolicy::Retain => {
+                self.keeps_claims(&names::broker_group(&self.cluster.name, group))
+            }
+        }
+    }
+
+    /// The group loses no message and no majority with the volume of this pod.
+    pub(super) fn can_spare_volume(
         &self,
         wanted: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
+        self.has_other_copies(wanted, pod)?;
+        self.keeps_quorum(wanted, pod)
+    }
+
+    /// All other brokers of the group are healthy and have every message, on volumes that stay.
+    fn has_other_copies(&self, wanted: &DesiredPod, pod: &ObservedPod) -> Result<(), StepBlocker> {
         let (observed, risk) = (self.observed, StepRisk::LastCopy);
         let group = self.group(wanted.group);
         let Some(group) = group.filter(|_| wanted.component == ClusterComponent::Broker) else {
@@ -170,6 +217,9 @@ impl SafetyGate<'_> {
                 health.or_else(|unwell| risk.waits(unwell.why))?;
                 if let Some(behind) = group.first_behind(&[other.ordinal]) {
                     return risk.waits(format!("{behind} has not caught up"));
+                }
+                if observed.claim_holder(&other.pod).is_some() {
+                    return risk.waits(is_being_deleted(&other.pod));
                 }
             } else if let Err(unwell) = health
                 && !observed.pod(&other.pod).is_some_and(|other| other.ignored)

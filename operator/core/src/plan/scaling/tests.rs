@@ -318,19 +318,25 @@ fn a_group_whose_stateful_set_is_being_made_again_is_still_there() {
 }
 
 #[test]
-fn volumes_follow_the_rule_for_scaling_when_a_group_leaves() {
+fn volumes_follow_the_rule_for_scaling_only_when_their_group_is_drained() {
     let storage = json!({"storage": {"size": "1Gi", "whenDeleted": "Delete"}});
     let three = groups(3, storage.clone());
-    let next = plan(&groups(2, storage), &observed(&three, &[&[], &[], &[]]));
-    let policy = |group: usize| {
-        let set = next.objects.stateful_sets[group + 1].spec.as_ref().unwrap();
-        let policy = set.persistent_volume_claim_retention_policy.as_ref();
-        policy.unwrap().when_deleted.clone().unwrap()
-    };
-    assert_eq!(
-        (policy(1), policy(2)),
-        ("Delete".to_owned(), "Retain".to_owned())
-    );
+    let mut seen = observed(&three, &[&[], &[], &[]]);
+    note(&mut seen, 2, BrokerGroupCloseReason::Leaving);
+    for (delayed, expected) in [(1, "Delete"), (0, "Retain")] {
+        server(&mut seen, 2).unread = Some(UnreadMessages {
+            delayed,
+            quiet_ms: QUIET_MS,
+            ..UnreadMessages::default()
+        });
+        let next = plan(&groups(2, storage.clone()), &seen);
+        let policy = |group: usize| {
+            let set = next.objects.stateful_sets[group + 1].spec.as_ref().unwrap();
+            let policy = set.persistent_volume_claim_retention_policy.as_ref();
+            policy.unwrap().when_deleted.clone().unwrap()
+        };
+        assert_eq!([policy(1), policy(2)], ["Delete", expected]);
+    }
 }
 
 #[test]

@@ -18,6 +18,10 @@ enum HistoryEvent {
     DeleteAnything,
     DeleteService,
     DeletePod,
+    /// Deletes the claim of a pod, which keeps it until it ends.
+    DeleteClaim,
+    /// Deletes the cluster, and applies it again.
+    RecreateCluster,
     Evict,
     LoseNode,
     Restore,
@@ -33,7 +37,8 @@ enum HistoryEvent {
 const ALL_EVENTS: &[HistoryEvent] = &[
     ChangeCluster, ChangeCluster, ChangeCluster, ChangeCluster, ChangeObject, ChangeObject,
     DeleteObject, RecreateUser, DeleteAnything, DeleteService, DeletePod, Evict, LoseNode, Restore,
-    DeliverSecret, TakeNodePort, Backlog, KillOperator, UpgradeOperator,
+    DeliverSecret, TakeNodePort, Backlog, KillOperator, UpgradeOperator, DeleteClaim,
+    RecreateCluster,
 ];
 
 /// The fields and events that a history prefers. Drawn evenly from all, those that have to do with
@@ -60,17 +65,17 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     HistoryTheme {
         start: r#"{"mode": "multi-master", "broker": {"groups": 2}}"#,
         fields: &["broker.groups", "mode", "broker.storage.size", "broker.storage.whenScaled", "hibernated"],
-        events: &[ChangeCluster, ChangeObject, DeleteObject, Restore, DeleteAnything, DeleteService],
+        events: &[ChangeCluster, ChangeObject, DeleteObject, Restore, DeleteAnything, DeleteService, DeleteClaim],
     },
     HistoryTheme {
         start: r#"{"mode": "2m-2s-async", "updates": {"policy": "Manual"}}"#,
         fields: &["image.tag", "image.tag", "mode", "broker.config", "broker.failover", "access", "updates.skipImageCheck"],
-        events: &[ChangeCluster, ChangeCluster, UpgradeOperator, KillOperator, TakeNodePort, Evict],
+        events: &[ChangeCluster, ChangeCluster, UpgradeOperator, KillOperator, TakeNodePort, Evict, DeleteClaim],
     },
     HistoryTheme {
         start: r#"{"mode": "2m-2s-sync"}"#,
         fields: &["mode", "broker.replicasPerGroup", "broker.failover", "broker.fenced", "broker.groups"],
-        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict],
+        events: &[ChangeCluster, ChangeCluster, LoseNode, DeleteService, DeletePod, Evict, DeleteClaim],
     },
     HistoryTheme {
         start: r#"{"mode": "dledger"}"#,
@@ -79,9 +84,9 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
     HistoryTheme {
         start: r#"{"mode": "multi-master", "broker": {"groups": 3, "rebalanceTopics": ["orders", "audit"],
-            "scaleIn": {"lostBrokerGroups": ["broker-1", "broker-2"]}}}"#,
+            "scaleIn": {"lostBrokerGroups": ["broker-1", "broker-2"]}, "storage": {"whenScaled": "Delete"}}}"#,
         fields: &["broker.groups"],
-        events: &[ChangeCluster, ChangeCluster, Backlog, Backlog, DeletePod, DeletePod],
+        events: &[ChangeCluster, ChangeCluster, Backlog, Backlog, DeletePod, DeletePod, RecreateCluster],
     },
 ];
 
@@ -181,7 +186,7 @@ impl History {
     pub(super) async fn create_all(&mut self) {
         let mut spec: Value = serde_json::from_str(self.theme.start).unwrap();
         spec["nameServer"] = json!({"replicas": 1, "storage": {"size": "1Gi"}});
-        spec["broker"]["storage"] = json!({"size": "1Gi"});
+        spec["broker"]["storage"]["size"] = json!("1Gi");
         if spec["broker"]["groups"].is_null() {
             spec["broker"]["groups"] = json!(1 + usize::from(spec["mode"] == "2m-2s-sync"));
         }
@@ -298,6 +303,16 @@ impl History {
             }
             (DeleteService, Some(broker)) => self.delete("services", &broker),
             (DeletePod, Some(broker)) => self.delete("pods", &broker),
+            (DeleteClaim, Some(broker)) => {
+                let mut pods = self.fake.names("pods");
+                // One broker, or `kubectl delete pvc` with the label of the cluster.
+                if self.dice.below(4) > 0 {
+                    pods = vec![broker];
+                }
+                self.log.push(format!("of {pods:?}"));
+                pods.iter().for_each(|pod| self.fake.delete_claim_of(pod));
+            }
+            (RecreateCluster, _) => return self.recreate_cluster(self.spec()),
             (Evict, Some(broker)) => drop(self.fake.evict(&broker)),
             (LoseNode, Some(broker)) => {
                 let mut pods = vec![broker.as_str(), "demo-namesrv-0"];
@@ -319,7 +334,7 @@ impl History {
                 self.fake.crash_after(1 + self.dice.below(6), when);
             }
             (UpgradeOperator, _) => self.upgrade_operator(),
-            (DeleteService | DeletePod | Evict | LoseNode, None) => {}
+            (DeleteService | DeletePod | DeleteClaim | Evict | LoseNode, None) => {}
         }
         Ok(())
     }
@@ -360,16 +375,15 @@ impl History {
         Ok(())
     }
 
-    /// The cluster is deleted, and applied again with one change.
-    fn recreate_cluster(&mut self) -> Checked {
+    /// The cluster is deleted, and applied again with this spec.
+    fn recreate_cluster(&mut self, spec: Value) -> Checked {
         self.log
             .push("the cluster is deleted and applied again".to_owned());
-        let (mut spec, secrets) = (self.spec(), self.secrets_in_use());
+        self.check_owned_claims()?;
         self.delete("rocketclusters", "demo");
         self.fake.state().collect_garbage();
+        self.note_empty_groups();
         self.model.note_new_cluster();
-        self.check_secrets_outlive_volumes(&secrets)?;
-        set(&mut spec, "broker.storage.size", json!("3Gi"));
         self.apply_spec(spec);
         let uid = self.new_uid();
         (self.fake).edit("rocketclusters", "demo", |o| {
@@ -389,7 +403,12 @@ impl History {
                 }
                 return self.check_forecast().await;
             }
-            2 => self.recreate_cluster()?,
+            2 => {
+                let (mut spec, secrets) = (self.spec(), self.secrets_in_use());
+                set(&mut spec, "broker.storage.size", json!("3Gi"));
+                self.recreate_cluster(spec)?;
+                self.check_secrets_outlive_volumes(&secrets)?;
+            }
             3 => {
                 let mut brokers = self.brokers();
                 let first = self.dice.below(brokers.len());

@@ -111,7 +111,7 @@ impl History {
             brokers: brokers.clone(),
         });
         let cluster = Arc::new(serde_json::from_value(self.cluster()).unwrap());
-        let mut is_done = topics::reconcile(cluster, shared).await.is_ok();
+        let mut is_done = Box::pin(topics::reconcile(cluster, shared)).await.is_ok();
         self.check_metadata_step(&after)?;
         if let Some(backup) = self.fake.get("rocketbackups", "nightly") {
             let shared = Arc::new(BackupReconcileContext {

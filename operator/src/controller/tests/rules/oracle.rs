@@ -70,7 +70,7 @@ pub(super) struct HistoryModel {
     may_be_deleted: BTreeSet<String>,
     /// The passwords of deleted users.
     revoked: BTreeSet<String>,
-    /// The uids of each group's claims.
+    /// The volumes of each group.
     volumes: BTreeMap<String, BTreeSet<String>>,
     /// When each group last had a master, in seconds.
     had_master: BTreeMap<String, i64>,
@@ -145,6 +145,10 @@ fn set_of(pod: &str) -> &str {
     pod.rsplit_once('-').unwrap().0
 }
 
+fn has_owner(object: &Value) -> bool {
+    object["metadata"]["ownerReferences"][0].is_object()
+}
+
 fn names(list: &Value, name: &str) -> bool {
     list.as_array()
         .is_some_and(|list| list.contains(&json!(name)))
@@ -197,10 +201,7 @@ impl History {
             if state.takes_sends(&set) {
                 facts.writable.insert(set.clone());
             }
-            let policy = sets
-                .get(&set)
-                .map(|set| &set["spec"]["persistentVolumeClaimRetentionPolicy"]);
-            if policy.is_some_and(|policy| policy["whenDeleted"] == "Delete") {
+            if state.claims_of(&set).any(|(_, claim)| has_owner(claim)) {
                 facts.drops_volumes.insert(set.clone());
             }
             let topics = state.stores.tables.get(&set).map(|own| own.topics.clone());
@@ -263,6 +264,7 @@ impl History {
             return TrueStatus.broken("the cluster is ready, and no send works");
         }
         self.check_new_queues(before, after)?;
+        self.check_owned_claims()?;
         self.check_protections()
     }
 
@@ -354,12 +356,7 @@ impl History {
             return Ok(());
         }
         let scale_in = &self.spec()["broker"]["scaleIn"];
-        let now = clock::simulated().unwrap().as_second();
-        let is_lost = names(
-            &scale_in["lostBrokerGroups"],
-            set.trim_start_matches("demo-"),
-        ) && (self.model.had_master.get(set))
-            .is_none_or(|at| now - at >= LOST_AFTER_SECONDS);
+        let is_lost = self.is_lost(scale_in, set);
         let unread = self.fake.state().stores.unread.remove(set);
         if unread.is_some() && !is_lost && !names(&scale_in["ignoredConsumerGroups"], "billing") {
             return Data.broken(format!("{set} is removed with unread messages"));
@@ -388,13 +385,43 @@ impl History {
         Ok(())
     }
 
+    /// The cluster may be deleted at any time. Then Kubernetes deletes the claims that have owners.
+    pub(super) fn check_owned_claims(&self) -> Checked {
+        let deletes =
+            |when: &str| self.any_spec(|spec| spec["broker"]["storage"][when] == "Delete");
+        if deletes("whenDeleted") {
+            return Ok(());
+        }
+        let state = self.fake.state();
+        for set in (0..3).map(|group| format!("demo-broker-{group}")) {
+            let may_be_given_up = self.any_spec(|spec| {
+                let scale_in = &spec["broker"]["scaleIn"];
+                names(&scale_in["ignoredConsumerGroups"], "billing") || self.is_lost(scale_in, &set)
+            });
+            let is_unread = state.stores.unread.contains_key(&set) && !may_be_given_up;
+            let is_closed = state.is_read_only(&format!("{set}-0"));
+            if state.claims_of(&set).any(|(_, claim)| has_owner(claim))
+                && (!deletes("whenScaled") || is_closed && is_unread)
+            {
+                return Data.broken(format!("the volumes of {set} would go with the cluster"));
+            }
+        }
+        Ok(())
+    }
+
+    fn is_lost(&self, scale_in: &Value, set: &str) -> bool {
+        let now = clock::simulated().unwrap().as_second();
+        names(
+            &scale_in["lostBrokerGroups"],
+            set.trim_start_matches("demo-"),
+        ) && (self.model.had_master.get(set)).is_none_or(|at| now - at >= LOST_AFTER_SECONDS)
+    }
+
     /// A group that has none of its former volumes is empty.
     pub(super) fn note_empty_groups(&mut self) {
         let mut state = self.fake.state();
         for set in (0..3).map(|group| format!("demo-broker-{group}")) {
-            let claims = state.claims_of(&set);
-            let now =
-                BTreeSet::from_iter(claims.map(|(_, claim)| claim["metadata"]["uid"].to_string()));
+            let now = state.volumes_of(&set);
             let before = self.model.volumes.insert(set.clone(), now.clone());
             if now.is_empty() || before.is_some_and(|b| !b.is_empty() && b.is_disjoint(&now)) {
                 state.empty_group(&set);
@@ -526,6 +553,10 @@ impl History {
             }
         }
         let state = self.fake.state();
+        if let Some(set) = (state.stores.unread.keys()).find(|set| !facts.topics.contains_key(*set))
+        {
+            return Data.broken(format!("no broker has the unread messages of {set}"));
+        }
         for ((set, _), table) in &state.stores.metadata.tables {
             if spec["security"]["authentication"].is_object()
                 && facts.topics.contains_key(set)

@@ -36,6 +36,8 @@ impl History {
             for pod in pods.split(' ') {
                 annotate(&self.fake, pod, name, value);
             }
+        } else if deletions::save_volume(&self.fake, message) {
+            self.note_empty_groups();
         } else if message.contains("the Secret mine cannot be used: it does not exist") {
             self.deliver_secret().await;
         } else if let Some(mistake) = mistake(&self.spec())

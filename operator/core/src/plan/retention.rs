@@ -1,0 +1,116 @@
+//! Which volumes go with their StatefulSet, and which belong to a group that was removed.
+//!
+//! A StatefulSet is deleted with its cluster and when its group is removed, but it has only one
+//! policy for both. It keeps `storage.whenDeleted` until the gate lets the group go. Then the group
+//! is released: it gets `storage.whenScaled`, and its claims get a note. The StatefulSet is deleted
+//! when both are observed. Claims without the note may have unread messages, so their group is
+//! started and drained even if its StatefulSet is gone.
+//!
+//! Kubernetes carries the policy out with owner references, but updates them only on claims whose
+//! pods exist. The operator removes those that are left.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::ResourceExt as _;
+
+use super::{ObservedClaim, ObservedCluster, target_revision};
+use crate::api::{MAX_GROUPS, VolumeRetentionPolicy};
+use crate::build::{ANNOTATION_RELEASED, CLAIM, DesiredKubeObjects};
+use crate::names;
+use crate::validate::ValidatedClusterSpec;
+
+/// New metadata of a volume claim.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClaimUpdate {
+    pub name: String,
+    /// The version on which the decision was based.
+    pub resource_version: Option<String>,
+    /// Whether it has [`ANNOTATION_RELEASED`].
+    pub is_released: bool,
+    pub owners: Vec<OwnerReference>,
+}
+
+impl ObservedClaim {
+    fn is_released(&self) -> bool {
+        let mut annotations = self.metadata.annotations.iter();
+        annotations.any(|all| all.contains_key(ANNOTATION_RELEASED))
+    }
+
+    fn owners(&self) -> impl Iterator<Item = &OwnerReference> {
+        self.metadata.owner_references.iter().flatten()
+    }
+}
+
+fn deletes_claims(set: &StatefulSet) -> bool {
+    let policy =
+        (set.spec.as_ref()).and_then(|s| s.persistent_volume_claim_retention_policy.as_ref());
+    policy.is_some_and(|policy| policy.when_deleted.as_deref() == Some("Delete"))
+}
+
+fn is_same(owner: &OwnerReference, set: &StatefulSet) -> bool {
+    set.metadata.uid.as_ref() == Some(&owner.uid)
+}
+
+/// The number of groups up to the highest one with a claim that is kept and was not released.
+pub(super) fn kept_group_count(observed: &ObservedCluster) -> i32 {
+    let kept = observed.claims.iter().filter(|(_, claim)| {
+        // The claims of a deleted StatefulSet follow it a moment later.
+        let follows = claim.owners().any(|owner| owner.kind == "StatefulSet");
+        !claim.is_terminating() && !claim.is_released() && !follows
+    });
+    let groups = kept.filter_map(|(pod, _)| names::group_of(pod));
+    (groups.filter(|group| *group < MAX_GROUPS).max()).map_or(0, |group| group + 1)
+}
+
+/// Whether the deletion of a group's StatefulSet now does what `storage.whenScaled` says.
+pub(super) fn is_released(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    let name = names::broker_group(&cluster.name, group);
+    let deletes = cluster.broker.storage.when_scaled == VolumeRetentionPolicy::Delete;
+    observed.stateful_set(&name).is_some_and(|set| {
+        deletes_claims(set) == deletes
+            // Kubernetes has seen the policy, and has given the claims their owner.
+            && (!deletes || target_revision(Some(set)).is_some())
+            && observed.claims_of(&name).all(|(_, claim)| {
+                claim.is_released() && (deletes || !claim.owners().any(|o| is_same(o, set)))
+            })
+    })
+}
+
+/// Gives the group that is `released` its policy, and returns the changes of claims that the
+/// policies of all StatefulSets need.
+pub(super) fn apply(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    released: Option<i32>,
+    objects: &mut DesiredKubeObjects,
+) -> Vec<ClaimUpdate> {
+    let released = released.map(|group| names::broker_group(&cluster.name, group));
+    let mut updates = Vec::new();
+    for set in &mut objects.stateful_sets {
+        let name = set.name_any();
+        let is_released = released.as_ref() == Some(&name);
+        if is_released
+            && let Some(spec) = &mut set.spec
+            && let Some(policy) = &mut spec.persistent_volume_claim_retention_policy
+        {
+            policy.when_deleted.clone_from(&policy.when_scaled);
+        }
+        let former_owner = (observed.stateful_set(&name)).filter(|_| !deletes_claims(set));
+        let stays = |owner: &&OwnerReference| !former_owner.is_some_and(|set| is_same(owner, set));
+        for (pod, claim) in observed.claims_of(&name) {
+            if claim.is_released() != is_released || !claim.owners().all(|owner| stays(&owner)) {
+                updates.push(ClaimUpdate {
+                    name: format!("{CLAIM}-{pod}"),
+                    resource_version: claim.metadata.resource_version.clone(),
+                    is_released,
+                    owners: claim.owners().filter(stays).cloned().collect(),
+                });
+            }
+        }
+    }
+    updates
+}
