@@ -11,6 +11,7 @@ mod backup;
 mod clients;
 mod console;
 mod credentials;
+mod deletions;
 mod disaster;
 mod failover;
 mod kubernetes;

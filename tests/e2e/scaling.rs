@@ -13,7 +13,7 @@ use crate::kubernetes::{REQUEST_TIMEOUT, TestNamespace, condition, pod_incarnati
 use crate::maintenance::writable;
 use crate::scenarios::{NAMESRV, RATE, cluster};
 
-async fn takes(space: &TestNamespace, topic: &str, expected: &[&str]) -> Result<()> {
+pub(crate) async fn takes(space: &TestNamespace, topic: &str, expected: &[&str]) -> Result<()> {
     wait_until(&format!("{expected:?} to take {topic}"), async || {
         let now = writable(space, topic).await?;
         ensure!(now.iter().eq(expected), "{now:?} take messages");
@@ -24,7 +24,7 @@ async fn takes(space: &TestNamespace, topic: &str, expected: &[&str]) -> Result<
 
 /// Creates a topic on this broker only, and a consumer group that has read nothing of another topic
 /// there.
-async fn create(
+pub(crate) async fn create(
     space: &TestNamespace,
     pod: &str,
     topic: &str,

@@ -24,6 +24,7 @@ use crate::backup::{
 use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
 use crate::credentials::credentials_are_renewed_under_load;
+use crate::deletions::{a_deleted_claim_is_kept_and_saved, a_scale_in_outlives_its_cluster};
 use crate::disaster::the_same_file_restores_a_lost_namespace;
 use crate::failover::a_slave_takes_over_from_a_lost_machine;
 use crate::kubernetes::{
@@ -105,6 +106,8 @@ scenarios! {
     a_new_cluster_begins_with_the_backup_of_another;
     deleted_broker_pod_comes_back_as_it_was;
     a_deleted_cluster_leaves_only_what_it_should;
+    a_scale_in_outlives_its_cluster;
+    a_deleted_claim_is_kept_and_saved;
     single_master_serves_stock_clients;
     multi_master_serves_stock_clients;
     drift_is_put_back;
