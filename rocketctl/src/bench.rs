@@ -150,6 +150,7 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
         "no message went through; first failure: {}",
         report.first_failure.as_deref().unwrap_or("none")
     );
+    ensure!(report.failures == 0, "{} requests failed", report.failures);
     Ok(())
 }
 

@@ -218,6 +218,10 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             ..global.identity()?
         });
     }
+    // These two exist only for their output, and may never end by themselves.
+    if !matches!(cli.command, Command::Consume(_) | Command::Logs(_)) {
+        output::outlive_reader();
+    }
     match cli.command {
         Command::Up(args) => commands::up(&global.data_root()?, &args),
         Command::Down(mut args) => {

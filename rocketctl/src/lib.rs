@@ -17,6 +17,7 @@ mod backup;
 mod bench;
 mod cli;
 mod client;
+mod confirm;
 mod console;
 mod convert;
 mod credentials;

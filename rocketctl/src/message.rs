@@ -11,7 +11,7 @@ use admin::{
     AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues, read_queues,
     send_to, unique_id,
 };
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, GetConsumerListByGroupResponseBody, HeartbeatData,
@@ -81,7 +81,7 @@ pub(crate) struct SendArgs {
     /// Producer group
     #[arg(short = 'g', long, default_value = "rocketctl_producer")]
     group: String,
-    /// Print only the number of messages
+    /// Print only the number of acknowledged messages
     #[arg(short = 'q', long)]
     quiet: bool,
     /// Output format
@@ -212,13 +212,22 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         queues,
         further,
         sent: 0,
+        unacknowledged: BTreeMap::new(),
         updated: Instant::now(),
     };
     let done = sender.send_all().await;
+    let failed: u64 = sender.unacknowledged.values().sum();
     if args.quiet {
-        say!("{}", sender.sent);
+        say!("{}", sender.sent - failed);
     }
-    done
+    done?;
+    ensure!(
+        failed == 0,
+        "{failed} of {} messages were stored but not acknowledged, so they can be lost: {}",
+        sender.sent,
+        Vec::from_iter(sender.unacknowledged.into_keys()).join(", ")
+    );
+    Ok(())
 }
 
 struct CliProducer<'a> {
@@ -232,6 +241,9 @@ struct CliProducer<'a> {
     first_queue: usize,
     further: BTreeMap<String, String>,
     sent: u64,
+    /// How many of these have each status other than `SEND_OK`. They are stored, so to send them
+    /// again would duplicate them.
+    unacknowledged: BTreeMap<&'static str, u64>,
     /// When the queues were asked for.
     updated: Instant,
 }
@@ -303,6 +315,9 @@ impl CliProducer<'_> {
             offered => offered?,
         };
         self.sent += 1;
+        if !sent.is_acknowledged() {
+            *self.unacknowledged.entry(sent.status).or_default() += 1;
+        }
         if args.quiet {
             return Ok(());
         }
@@ -454,7 +469,12 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
     // messages, it is a mistake.
     let ends = args.from_first && !args.follow && args.count.is_none();
     if ends || args.count.is_some() {
-        consumer.admin.require_route(&args.topic).await?;
+        let route = consumer.admin.require_route(&args.topic).await?;
+        ensure!(
+            !read_queues(&route, &args.topic).is_empty(),
+            "no queue of {} may be read",
+            args.topic
+        );
     }
     let printing = print(&consumer, args, ends);
     let result = tokio::select! {
@@ -471,6 +491,8 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
     let (events, mut received) = mpsc::channel(BUFFER);
     let mut readers: BTreeMap<MessageQueue, (String, JoinHandle<()>)> = BTreeMap::new();
     let mut ended: BTreeSet<MessageQueue> = BTreeSet::new();
+    // Queues that have failed or left the route, and were not read to their end afterwards.
+    let mut failed: BTreeSet<MessageQueue> = BTreeSet::new();
     let mut rebalance = tokio::time::interval(REBALANCE);
     let mut seen = 0;
     loop {
@@ -489,6 +511,10 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
                     let keep = mine.get(queue) == Some(address);
                     if !keep {
                         reader.abort();
+                        // In a group, another member reads on.
+                        if !consumer.named && !ended.contains(queue) {
+                            failed.insert(queue.clone());
+                        }
                     }
                     keep
                 });
@@ -512,15 +538,24 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
                     }
                 }
                 Some(CliConsumerEvent::End(queue)) => {
+                    failed.remove(&queue);
                     ended.insert(queue);
-                    if ends && readers.keys().all(|q| ended.contains(q)) {
-                        return Ok(());
-                    }
                 }
                 Some(CliConsumerEvent::Failed(_, reason)) if is_forbidden(&reason) => return Err(forbidden(&args.topic, reason)),
-                Some(CliConsumerEvent::Failed(queue, reason)) => eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id),
+                Some(CliConsumerEvent::Failed(queue, reason)) => {
+                    eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id);
+                    if !ended.contains(&queue) {
+                        failed.insert(queue);
+                    }
+                }
                 None => return Ok(()),
             },
+        }
+        if ends && readers.keys().all(|q| ended.contains(q)) {
+            if let Some(queue) = failed.first() {
+                bail!("the messages of {} could not be read", queue.broker_name);
+            }
+            return Ok(());
         }
     }
 }

@@ -4,13 +4,14 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::io::{IsTerminal as _, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
 use serde::Serialize;
 
 /// `println!` for results. If the reader has closed the output, as `head` does, the program ends
-/// without an error.
+/// without an error, unless [`outlive_reader`] was called.
 macro_rules! say {
     () => { $crate::output::write_out(format_args!("\n")) };
     ($($arg:tt)*) => { $crate::output::write_out(format_args!("{}\n", format_args!($($arg)*))) };
@@ -24,9 +25,20 @@ macro_rules! tell {
     }};
 }
 
+static OUTLIVES_READER: AtomicBool = AtomicBool::new(false);
+
+/// From now on, a closed output does not end the program. So a command finishes its work, and its
+/// exit code says whether that has succeeded.
+pub(crate) fn outlive_reader() {
+    OUTLIVES_READER.store(true, Ordering::Relaxed);
+}
+
 pub(crate) fn write_out(text: fmt::Arguments<'_>) {
     if let Err(e) = std::io::stdout().write_fmt(text) {
-        std::process::exit(i32::from(e.kind() != std::io::ErrorKind::BrokenPipe));
+        let is_closed = e.kind() == std::io::ErrorKind::BrokenPipe;
+        if !(is_closed && OUTLIVES_READER.load(Ordering::Relaxed)) {
+            std::process::exit(i32::from(!is_closed));
+        }
     }
 }
 

@@ -13,17 +13,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use admin::{AdminClient, attribute_changes};
+use admin::{AdminClient, TopicPatch, attribute_patch};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use clap::Args;
 use namesrv::{NameServer, NamesrvConfig};
 use parking_lot::Mutex;
-use protocol::body::{PERM_READ, PERM_WRITE, SubscriptionGroupConfig, TopicConfig};
+use protocol::body::SubscriptionGroupConfig;
 use remoting::RemotingClient;
 use remoting::http::ReadinessProbe;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::admin::topic::{check_name, default_config};
 use crate::console::ConsoleServer;
 
 /// The beginning of the line that is printed when everything serves.
@@ -35,17 +36,18 @@ const MAX_CLIENT_HOSTS: usize = 256;
 /// Limit of the first registration, and of each request that creates a topic or a group. They go to
 /// this process, but wait for its disk.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+const MESSAGE_TYPE: &str = "message.type";
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Args, Debug)]
 pub(crate) struct StandaloneArgs {
     /// Create this topic; may be repeated. TYPE is the kind of messages that gRPC clients send to
-    /// it: NORMAL (default), FIFO, DELAY, TRANSACTION, PRIORITY, LITE or MIXED
+    /// it: NORMAL (for a new topic: the default), FIFO, DELAY, TRANSACTION, PRIORITY, LITE or MIXED
     #[arg(short = 't', long = "topic", value_name = "NAME[:TYPE]", value_delimiter = ',', value_parser = topic)]
-    topics: Vec<TopicConfig>,
-    /// Number of queues of these topics
-    #[arg(short = 'q', long, default_value_t = 8)]
-    queues: u16,
+    topics: Vec<(String, TopicPatch)>,
+    /// Number of queues of these topics (for a new topic: 8)
+    #[arg(short = 'q', long)]
+    queues: Option<u16>,
     /// Create this consumer group; may be repeated. With FIFO, its gRPC consumers get the messages
     /// of a message group in order; with LITE=TOPIC, they read the lite topics of this topic
     #[arg(short = 'g', long = "group", value_name = "NAME[:FIFO|:LITE=TOPIC]", value_delimiter = ',', value_parser = group)]
@@ -69,20 +71,21 @@ pub(crate) struct StandaloneArgs {
 }
 
 /// The broker checks the type.
-fn topic(text: &str) -> Result<TopicConfig> {
-    let (name, kind) = text.split_once(':').unwrap_or((text, "NORMAL"));
-    crate::admin::topic::check_name(name)?;
-    Ok(TopicConfig {
-        attributes: BTreeMap::from([("message.type".to_owned(), kind.to_owned())]),
-        ..TopicConfig::new(name, 0, PERM_READ | PERM_WRITE)
-    })
+fn topic(text: &str) -> Result<(String, TopicPatch)> {
+    let (mut name, mut patch) = (text, TopicPatch::default());
+    if let Some((before, kind)) = text.split_once(':') {
+        name = before;
+        patch.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), kind.to_owned())]);
+    }
+    check_name(name)?;
+    Ok((name.to_owned(), patch))
 }
 
 fn group(text: &str) -> Result<SubscriptionGroupConfig> {
     let (name, kind) = text.split_once(':').unwrap_or((text, ""));
     let mut group = SubscriptionGroupConfig::new(name);
     if let Some(parent) = kind.strip_prefix("LITE=") {
-        let key = format!("+{}", protocol::lite::BIND_TOPIC);
+        let key = protocol::lite::BIND_TOPIC.to_owned();
         group.attributes.insert(key, parent.to_owned());
     } else if kind == "FIFO" {
         group.consume_message_orderly = true;
@@ -240,8 +243,8 @@ fn reachable(listening: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns when the name server knows the broker and these topics. Those of an earlier start are
-/// changed to what the options say.
+/// Returns when the name server knows the broker and these topics. Those of an earlier start keep
+/// the settings that the options do not name, and all their read queues.
 async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Result<()> {
     let node = &broker.state.node;
     tokio::time::timeout(SETUP_TIMEOUT, node.registrar.wait_registered())
@@ -256,25 +259,36 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
     )
     .with_timeout(SETUP_TIMEOUT);
     // Groups come first: whoever waits for the last topic may use everything.
-    for group in &args.groups {
-        admin
-            .create_subscription_group(&address, group)
-            .await
-            .with_context(|| format!("cannot create the group {}", group.group_name))?;
-    }
-    for topic in &args.topics {
-        let topic = TopicConfig {
-            read_queue_nums: args.queues.into(),
-            write_queue_nums: args.queues.into(),
-            ..topic.clone()
+    for given in &args.groups {
+        let name = &given.group_name;
+        let mut group = match broker.state.metadata.groups.find(name) {
+            Some(known) => SubscriptionGroupConfig::clone(&known),
+            None => SubscriptionGroupConfig::new(name),
         };
-        let name = &topic.topic_name;
-        let known = broker.state.metadata.topics.get(name);
-        let mut before = known.map_or_else(BTreeMap::new, |known| known.config.attributes.clone());
-        before.retain(|key, _| topic.attributes.contains_key(key));
-        let changes = attribute_changes(&before, &topic.attributes);
+        group.consume_message_orderly |= given.consume_message_orderly;
+        let before = group.attributes.clone();
+        group.attributes.extend(given.attributes.clone());
+        group.attributes = attribute_patch(&before, &group.attributes);
         admin
-            .change_topic(&address, &topic, changes.as_deref())
+            .create_subscription_group(&address, &group)
+            .await
+            .with_context(|| format!("cannot create the group {name}"))?;
+    }
+    let masters = [address];
+    for (name, patch) in &args.topics {
+        let mut default = default_config(name);
+        default.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), "NORMAL".to_owned())]);
+        let patch = TopicPatch {
+            read_queues: args.queues.map(i32::from),
+            write_queues: args.queues.map(i32::from),
+            keeps_read_queues: true,
+            ..patch.clone()
+        };
+        let created = async {
+            let changes = admin.plan_topic_patch(&masters, &default, &patch).await?;
+            admin.apply_topic_changes(&changes).await.into_result()
+        };
+        created
             .await
             .with_context(|| format!("cannot create the topic {name}"))?;
         // The broker waits only a second for a name server that is slow.

@@ -2,6 +2,8 @@
 //! therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "it/changes.rs"]
+mod changes;
 #[path = "it/commands.rs"]
 mod commands;
 #[path = "it/console.rs"]

@@ -39,6 +39,7 @@ mod roles;
 mod runtime_info;
 mod search;
 mod topic;
+mod topic_patch;
 mod users;
 
 pub use self::broker::ReportedServerConfig;
@@ -58,4 +59,5 @@ pub use self::search::{
     MessageSearch, MessageSearchCriteria, MessageSearchResults, SearchEnd, SearchLimits,
 };
 pub use self::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes, attribute_patch};
+pub use self::topic_patch::{TopicChange, TopicPatch};
 pub use self::users::SignInOutcome;

@@ -42,8 +42,9 @@ pub struct OffsetResetRow {
 }
 
 impl OffsetResetRow {
-    fn new(queue: MessageQueue, current: Option<i64>, new: i64) -> Self {
-        let change = current.map_or(0, |current| new - current);
+    /// `oldest` is the offset of the oldest stored message.
+    fn new(queue: MessageQueue, oldest: i64, current: Option<i64>, new: i64) -> Self {
+        let change = new - current.unwrap_or(oldest).max(oldest);
         Self {
             broker: queue.broker_name,
             queue_id: queue.queue_id,
@@ -81,7 +82,8 @@ impl AdminClient {
             let current = self
                 .consumer_offset(&address, group, topic, queue.queue_id)
                 .await?;
-            Ok(OffsetResetRow::new(queue, current, new))
+            let oldest = self.min_offset(&address, topic, queue.queue_id).await?;
+            Ok(OffsetResetRow::new(queue, oldest.min(new), current, new))
         }))
         .await
     }
@@ -363,11 +365,11 @@ mod tests {
 
     #[test]
     fn a_reset_shows_what_is_skipped_and_repeated() {
-        let rows = [Some(4), Some(12), None]
-            .map(|current| OffsetResetRow::new(MessageQueue::new("T", "a", 0), current, 10));
+        let rows = [Some(4), Some(12), None, Some(1)]
+            .map(|current| OffsetResetRow::new(MessageQueue::new("T", "a", 0), 3, current, 10));
         assert_eq!(
             rows.map(|row| (row.skipped, row.repeated)),
-            [(6, 0), (0, 2), (0, 0)]
+            [(6, 0), (0, 2), (7, 0), (7, 0)]
         );
     }
 }

@@ -15,6 +15,7 @@ use crate::client::header;
 
 /// The number of queues that a producer asks for when its first send creates the topic.
 const DEFAULT_QUEUES: i32 = 4;
+const SEND_OK: &str = "SEND_OK";
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn now_ms() -> i64 {
@@ -31,6 +32,13 @@ pub struct SendResult {
     pub status: &'static str,
     /// Where the message is.
     pub stored: SendMessageResponseHeader,
+}
+
+impl SendResult {
+    /// Whether the message is as safe as the broker promises: the status is `SEND_OK`.
+    pub fn is_acknowledged(&self) -> bool {
+        self.status == SEND_OK
+    }
 }
 
 /// Sends one message to one queue. `properties` has the format of the protocol.
@@ -61,7 +69,7 @@ pub async fn send_to(
         .invoke(address, request, SEND_TIMEOUT)
         .await?;
     let status = match response.code {
-        response_code::SUCCESS => "SEND_OK",
+        response_code::SUCCESS => SEND_OK,
         response_code::FLUSH_DISK_TIMEOUT
         | response_code::FLUSH_SLAVE_TIMEOUT
         | response_code::SLAVE_NOT_AVAILABLE => response_code::name(response.code),

@@ -63,9 +63,29 @@ impl AdminClient {
     ) -> TopicChangeReport<String> {
         let change = |address| self.change_topic(address, topic, attributes);
         let brokers = join_all(masters.iter().map(String::as_str).map(change)).await;
+        let mut ordered = Vec::new();
+        if topic.order {
+            ordered.extend(masters.iter().map(|address| (address.as_str(), topic)));
+        }
+        self.finish_topic_change(brokers, &ordered, update).await
+    }
+
+    /// If all brokers have taken a change, writes the entries of `orderConf` for those in
+    /// `ordered`, which has their addresses and settings.
+    pub(crate) async fn finish_topic_change(
+        &self,
+        brokers: Vec<Result<()>>,
+        ordered: &[(&str, &TopicConfig)],
+        update: OrderConfUpdate,
+    ) -> TopicChangeReport<String> {
         let mut name_servers = None;
-        if topic.order && brokers.iter().all(Result::is_ok) {
-            name_servers = Some(self.write_order_conf(masters, topic, update).await);
+        if let Some((_, topic)) = ordered.first()
+            && brokers.iter().all(Result::is_ok)
+        {
+            name_servers = Some(
+                self.write_order_conf(&topic.topic_name, ordered, update)
+                    .await,
+            );
         }
         TopicChangeReport {
             brokers,
@@ -75,17 +95,21 @@ impl AdminClient {
 
     async fn write_order_conf(
         &self,
-        addresses: &[String],
-        topic: &TopicConfig,
+        name: &str,
+        ordered: &[(&str, &TopicConfig)],
         update: OrderConfUpdate,
     ) -> Result<String> {
-        let mut brokers = self.masters(None).await?;
-        brokers.retain(|_, address| addresses.contains(address));
+        let mut brokers = BTreeMap::new();
+        for (broker, address) in self.masters(None).await? {
+            if let Some((_, topic)) = ordered.iter().find(|(at, _)| *at == address) {
+                brokers.insert(broker, topic.write_queue_nums);
+            }
+        }
         let mut entries: Vec<String> = brokers
-            .keys()
-            .map(|broker| format!("{broker}:{}", topic.write_queue_nums))
+            .iter()
+            .map(|(broker, queues)| format!("{broker}:{queues}"))
             .collect();
-        let (name, own) = (&topic.topic_name, entries.join(";"));
+        let own = entries.join(";");
         if update == OrderConfUpdate::Merge
             && let Some(before) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
         {

@@ -23,7 +23,7 @@ pub(crate) async fn run(
     let body = format!("send check of a rolling restart {}", unique_id(0));
     let queue = MessageQueue::new(TOPIC, group, 0);
     let sent = send_to(admin, PRODUCER_GROUP, &queue, master, &[], body.as_bytes()).await?;
-    if sent.status != "SEND_OK" {
+    if !sent.is_acknowledged() {
         return refused(sent.status);
     }
     for _ in 0..READ_ATTEMPTS {

@@ -215,7 +215,7 @@ impl BackupRepository {
     }
 
     /// The names of all backups that have one.
-    pub(crate) async fn names(&self) -> Result<Vec<String>, BackupError> {
+    pub async fn names(&self) -> Result<Vec<String>, BackupError> {
         let names = self.list(NAMED, None).await?.into_iter();
         let name = |object: String| Some(object.strip_prefix(NAMED)?.trim_matches('/').to_owned());
         Ok(names.filter_map(name).collect())

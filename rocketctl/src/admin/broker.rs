@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use admin::AdminClient;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use config::broker::find_key;
+use protocol::body::PERM_READ;
 
 use super::failover;
 use crate::client::{admin, broker_admin};
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
@@ -35,6 +38,8 @@ pub(crate) struct BrokerConfigArgs {
     /// Change these keys in the running broker
     #[arg(value_name = "KEY=VALUE")]
     changes: Vec<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     /// Show only keys that contain this text
     #[arg(short = 'k', long, value_name = "TEXT")]
     key: Option<String>,
@@ -59,6 +64,7 @@ impl BrokerSelector {
             return Ok(vec![address.clone()]);
         }
         let masters = admin.masters(None).await?;
+        ensure!(!masters.is_empty(), "no master is registered");
         let Some(name) = &self.name else {
             return Ok(masters.into_values().collect());
         };
@@ -91,33 +97,90 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
                 }
                 all.insert(address, stats);
             }
-            args.output.show(&all, || show(&all, None))
+            args.output.show(&all, || show(&all))
         }
         BrokerCommand::Config(args) => {
             let admin = args.which.admin(global)?;
             let addresses = args.which.addresses(&admin).await?;
             if !args.changes.is_empty() {
-                let changes = args
-                    .changes
-                    .iter()
-                    .map(|c| parse_key_value(c))
-                    .collect::<Result<BTreeMap<_, _>>>()?;
-                for address in addresses {
-                    let remark = admin.update_broker_config(&address, &changes).await?;
-                    say!(
-                        "update broker config success, {address}{}",
-                        remark.map(|r| format!(" ({r})")).unwrap_or_default()
-                    );
-                }
-                return Ok(());
+                return change_config(&admin, &addresses, &args).await;
             }
+            let wanted = args.key.as_deref().unwrap_or_default();
             let mut all = BTreeMap::new();
             for address in addresses {
-                let values = admin.broker_config(&address).await?.values;
+                let mut values = admin.broker_config(&address).await?.values;
+                values.retain(|key, _| key.to_lowercase().contains(&wanted.to_lowercase()));
                 all.insert(address, values);
             }
-            args.output.show(&all, || show(&all, args.key.as_deref()))
+            ensure!(
+                all.values().any(|values| !values.is_empty()),
+                "no key contains `{wanted}`"
+            );
+            args.output.show(&all, || show(&all))
         }
+    }
+}
+
+async fn change_config(
+    admin: &AdminClient,
+    addresses: &[String],
+    args: &BrokerConfigArgs,
+) -> Result<()> {
+    let changes = args
+        .changes
+        .iter()
+        .map(|c| parse_key_value(c))
+        .collect::<Result<BTreeMap<_, _>>>()?;
+    let (mut worst, mut effects) = (MessageLoss::Deleted, Vec::new());
+    for address in addresses {
+        let present = admin.broker_config(address).await?.values;
+        for (key, new) in &changes {
+            // Brokers accept a change of a key that they do not have. Some keys have a second name.
+            let old = (present.get(key))
+                .or_else(|| present.get(find_key(key)?.name))
+                .with_context(|| format!("{address} has no key {key}; nothing was changed"))?;
+            let Some(loss) = message_loss(key, old, new) else {
+                continue;
+            };
+            let verb = match loss {
+                MessageLoss::Hidden => {
+                    worst = loss;
+                    "hides"
+                }
+                MessageLoss::Deleted => "can delete",
+            };
+            effects.push(format!(
+                "{key}={new} instead of {old} {verb} messages on {address}"
+            ));
+        }
+    }
+    if !effects.is_empty() {
+        args.confirm.confirm(worst, &effects.join("; "))?;
+    }
+    for address in addresses {
+        let remark = admin.update_broker_config(address, &changes).await?;
+        say!(
+            "update broker config success, {address}{}",
+            remark.map(|r| format!(" ({r})")).unwrap_or_default()
+        );
+    }
+    Ok(())
+}
+
+/// What the change of a key does to stored messages.
+fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
+    if key == "cleanFileForciblyEnable" {
+        let is_on = |value: &str| value.eq_ignore_ascii_case("true");
+        return (is_on(new) && !is_on(old)).then_some(MessageLoss::Deleted);
+    }
+    let (old, new): (i64, i64) = (old.parse().ok()?, new.parse().ok()?);
+    let is_readable = |perm: i64| perm.max(0) & i64::from(PERM_READ) != 0;
+    match key {
+        "brokerPermission" if is_readable(old) && !is_readable(new) => Some(MessageLoss::Hidden),
+        "fileReservedTime" | "diskSpaceCleanForciblyRatio" | "minLiteTTl" if new < old => {
+            Some(MessageLoss::Deleted)
+        }
+        _ => None,
     }
 }
 
@@ -130,13 +193,10 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
     }
 }
 
-fn show(all: &BTreeMap<String, BTreeMap<String, String>>, only: Option<&str>) {
+fn show(all: &BTreeMap<String, BTreeMap<String, String>>) {
     for (address, values) in all {
         say!("============{address}============");
-        for (key, value) in values
-            .iter()
-            .filter(|(k, _)| only.is_none_or(|o| k.to_lowercase().contains(&o.to_lowercase())))
-        {
+        for (key, value) in values {
             say!("{key:<40} = {value}");
         }
     }

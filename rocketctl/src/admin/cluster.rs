@@ -2,7 +2,7 @@
 //! failover`.
 
 use admin::AdminClient;
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -44,6 +44,9 @@ struct ClusterListBrokerRow {
     /// The used part of the disk, from 0 to 1.
     disk_ratio: f64,
     active: bool,
+    /// Why the row has only what the name server knows.
+    #[serde(skip)]
+    failure: Option<String>,
 }
 
 pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<()> {
@@ -51,11 +54,12 @@ pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<(
         ClusterCommand::List(args) => {
             let admin = admin(name_servers);
             let brokers = brokers(&admin).await?;
-            if args.output != OutputFormat::Table {
-                return args.output.print(&brokers);
+            args.output.show(&brokers, || table(&brokers).print())?;
+            if args.output == OutputFormat::Table {
+                print(&failover::summary(&admin).await);
             }
-            table(&brokers).print();
-            print(&failover::summary(&admin).await);
+            let failures = Vec::from_iter(brokers.into_iter().filter_map(|row| row.failure));
+            ensure!(failures.is_empty(), "{}", failures.join("; "));
             Ok(())
         }
         ClusterCommand::Failover(args) => {
@@ -88,9 +92,9 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
             .filter_map(|name| info.broker_addr_table.get(name))
         {
             for (id, address) in &data.broker_addrs {
-                // If a broker does not answer, the table has only what the name server knows about
-                // it.
-                let stats = admin.broker_runtime_info(address).await.unwrap_or_default();
+                let stats = admin.broker_runtime_info(address).await;
+                let failure = stats.as_ref().err().map(ToString::to_string);
+                let stats = stats.unwrap_or_default();
                 brokers.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
                     broker_name: data.broker_name.clone(),
@@ -101,6 +105,7 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     out_tps: stats.get_tps.unwrap_or_default(),
                     disk_ratio: stats.commit_log_disk_ratio.unwrap_or_default(),
                     active: stats.active.unwrap_or(!stats.raw.is_empty()),
+                    failure,
                 });
             }
         }

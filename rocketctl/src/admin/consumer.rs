@@ -5,12 +5,14 @@ use std::time::Duration;
 use admin::{
     AdminClient, GroupDescription, GroupSummary, LiteLagSummary, OffsetResetTarget, consumer_lag,
 };
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{MessageQueue, TopicRouteData};
+use protocol::response_code::NO_PERMISSION;
 use serde_json::{Value, json};
 
 use crate::client::admin;
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable, format_duration, sanitize, time};
 use crate::time_args::{at, before, duration};
 
@@ -62,6 +64,8 @@ pub(crate) struct ConsumerResetArgs {
     /// Change the offsets
     #[arg(long)]
     execute: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
@@ -96,7 +100,10 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
                 found = admin.describe_group(&group, &first.queues).await?;
             }
             let found = found.with_context(|| format!("no broker knows the group {group}"))?;
-            output.show(&found, || print_description(&found))
+            output.show(&found, || print_description(&found))?;
+            let missing = found.missing.silent.join(", ");
+            ensure!(missing.is_empty(), "the queues of {missing} are missing");
+            Ok(())
         }
         ConsumerCommand::Reset(args) => reset(&admin, &args).await,
         ConsumerCommand::Progress(args) => match &args.group {
@@ -188,14 +195,17 @@ fn print_lite_lag(lite: &LiteLagSummary) {
     say!("{}", table.text());
 }
 
-/// Fails if every master says that it does not have the group.
+/// Fails unless a master has the group, or the user may not ask for it.
 pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()> {
+    let mut failure = anyhow!("no broker knows the group {group}");
     for master in admin.masters(None).await?.values() {
-        if !matches!(admin.subscription_group(master, group).await, Ok(None)) {
-            return Ok(());
+        match admin.subscription_group(master, group).await {
+            Ok(None) => {}
+            Err(error) if error.code() != Some(NO_PERMISSION) => failure = error.into(),
+            Ok(Some(_)) | Err(_) => return Ok(()),
         }
     }
-    bail!("no broker knows the group {group}")
+    Err(failure)
 }
 
 /// Name servers forget a broker that is down, so only the user can tell whether one is missing.
@@ -218,6 +228,11 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     let mut rows = admin.preview_reset(&route, group, topic, args.to).await?;
     let mut errors = Vec::new();
     if args.execute {
+        let skipped: i64 = rows.iter().map(|row| row.skipped).sum();
+        if skipped > 0 {
+            let effect = format!("{group} skips unread messages of {topic} ({skipped} in all)");
+            args.confirm.confirm(MessageLoss::Hidden, &effect)?;
+        }
         for (broker, outcome) in admin
             .reset_offsets(&route, group, topic, args.to, true)
             .await
@@ -258,6 +273,13 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
     let Some(stats) = admin.group_stats(group, args.topic.as_deref()).await? else {
         bail!("no broker knows the group {group}")
     };
+    // Brokers also answer for groups and topics that they do not have.
+    if stats.offset_table.is_empty() {
+        require_group(admin, group).await?;
+        if let Some(topic) = &args.topic {
+            admin.require_route(topic).await?;
+        }
+    }
     let rows: Vec<(&MessageQueue, Value)> = stats
         .offset_table
         .iter()

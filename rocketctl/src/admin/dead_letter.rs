@@ -154,14 +154,21 @@ async fn resend(admin: &AdminClient, args: &ResendArgs) -> Result<()> {
         };
         let id = sanitize(&row.id);
         match sent.await {
-            Ok((queue, sent)) => tell!("{}  {id}  {}", sent.status, queue.topic),
+            Ok((queue, sent)) => {
+                failed += usize::from(!sent.is_acknowledged());
+                say!("{}  {id}  {}", sent.status, queue.topic);
+            }
             Err(error) => {
                 failed += 1;
                 eprintln!("{id}: {error:#}");
             }
         }
     }
-    ensure!(failed == 0, "{failed} of {} were not resent", rows.len());
-    tell!("resent {} dead letters of {group}", rows.len());
+    ensure!(
+        failed == 0,
+        "{failed} of {} were not resent, or not acknowledged",
+        rows.len()
+    );
+    say!("resent {} dead letters of {group}", rows.len());
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! The commands `quota set`, `list` and `delete`.
 
+use std::cell::Cell;
+
 use admin::AdminClient;
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
@@ -109,7 +111,17 @@ pub(crate) struct QuotaListArgs {
 pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()> {
     match command {
         QuotaCommand::Set(args) => change(global, &args.owner, |q| args.limits.apply(q)).await,
-        QuotaCommand::Delete(owner) => change(global, &owner, |_| Quota::default()).await,
+        QuotaCommand::Delete(owner) => {
+            let had_quota = Cell::new(false);
+            let remove = |before: Quota| {
+                had_quota.set(had_quota.get() || !before.is_empty());
+                Quota::default()
+            };
+            change(global, &owner, remove).await?;
+            let (noun, name) = (owner.scope.noun(), &owner.name);
+            ensure!(had_quota.get(), "the {noun} {name} has no quota");
+            Ok(())
+        }
         QuotaCommand::List(args) => list(global, args).await,
     }
 }

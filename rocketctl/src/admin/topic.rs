@@ -1,17 +1,24 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
-use admin::{MAX_NAME_LENGTH, OrderConfUpdate, is_system_topic, is_valid_name, perm_text};
-use anyhow::{Context as _, Result, bail, ensure};
+use admin::{
+    AdminClient, AdminError, MAX_NAME_LENGTH, TopicPatch, is_system_topic, is_valid_name, perm_text,
+};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
 
 use crate::client::admin;
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable};
+
+/// The number of queues of a new topic on each broker, unless it is given.
+const DEFAULT_QUEUES: i32 = 8;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum TopicCommand {
-    /// Create or change a topic on every master of a cluster
+    /// Create or change a topic on every master of a cluster. Options that are not given keep
+    /// their values
     Create(TopicCreateArgs),
     /// List all topics
     List(TopicListArgs),
@@ -25,18 +32,18 @@ pub(crate) enum TopicCommand {
 pub(crate) struct TopicCreateArgs {
     /// Topic name
     topic: String,
-    /// Number of queues on each broker
-    #[arg(short = 'q', long, default_value_t = 8)]
-    queues: u16,
+    /// Number of queues on each broker (for a new topic: 8)
+    #[arg(short = 'q', long)]
+    queues: Option<u16>,
     /// Number of queues that consumers read, if not the same as --queues
     #[arg(long, value_name = "QUEUES")]
     read_queues: Option<u16>,
     /// Number of queues that producers write to, if not the same as --queues
     #[arg(long, value_name = "QUEUES")]
     write_queues: Option<u16>,
-    /// Permission of clients: r, w or rw
-    #[arg(short = 'p', long, default_value = "rw", value_parser = ["r", "w", "rw"])]
-    perm: String,
+    /// Permission of clients: r, w or rw (for a new topic: rw)
+    #[arg(short = 'p', long, value_parser = ["r", "w", "rw"])]
+    perm: Option<String>,
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
@@ -46,6 +53,8 @@ pub(crate) struct TopicCreateArgs {
     /// Keep the order of messages when brokers are added or removed
     #[arg(long)]
     order: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 #[derive(Args, Debug)]
@@ -77,50 +86,21 @@ pub(crate) struct TopicDeleteArgs {
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()> {
     let admin = admin(name_servers);
     match command {
-        TopicCommand::Create(args) => {
-            check_name(&args.topic)?;
-            let masters: Vec<String> = match &args.broker {
-                Some(address) => vec![address.clone()],
-                None => admin
-                    .masters(args.cluster.as_deref())
-                    .await?
-                    .into_values()
-                    .collect(),
-            };
-            if masters.is_empty() {
-                bail!("no master is registered on which the topic could be created");
-            }
-            let perm = args
-                .perm
-                .chars()
-                .map(|c| if c == 'r' { PERM_READ } else { PERM_WRITE })
-                .sum();
-            let config = TopicConfig {
-                order: args.order,
-                read_queue_nums: args.read_queues.unwrap_or(args.queues).into(),
-                write_queue_nums: args.write_queues.unwrap_or(args.queues).into(),
-                ..TopicConfig::new(&args.topic, i32::from(args.queues), perm)
-            };
-            // A broker that is down keeps its entry, or keys would move to other queues.
-            let report = admin
-                .apply_topic(&masters, &config, None, OrderConfUpdate::Merge)
-                .await;
-            for (address, result) in masters.iter().zip(&report.brokers) {
-                if result.is_ok() {
-                    say!("create topic to {address} success.");
-                }
-            }
-            report.into_result()?;
-            Ok(())
-        }
+        TopicCommand::Create(args) => create(&admin, &args).await,
         TopicCommand::List(args) => {
             let found = match &args.cluster {
-                Some(cluster) => admin.topics_by_cluster(cluster).await?,
+                Some(cluster) => {
+                    // Name servers answer with an empty list for a cluster that they do not know.
+                    admin.masters(Some(cluster)).await?;
+                    admin.topics_by_cluster(cluster).await?
+                }
                 None => admin.topic_list().await?,
             };
             let info = admin.cluster_info().await?;
@@ -176,17 +156,78 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
                 table.print();
             })
         }
-        TopicCommand::Delete(args) => {
-            let masters = admin.masters(args.cluster.as_deref()).await?;
-            admin
-                .delete_topic(masters.values(), &args.topic, args.cluster.as_deref())
-                .await
-                .into_result()
-                .context("some servers may still have the topic; repeat the command")?;
-            say!("delete topic [{}] success.", args.topic);
-            Ok(())
+        TopicCommand::Delete(args) => delete(&admin, &args).await,
+    }
+}
+
+/// The settings of a new topic.
+pub(crate) fn default_config(topic: &str) -> TopicConfig {
+    TopicConfig::new(topic, DEFAULT_QUEUES, PERM_READ | PERM_WRITE)
+}
+
+async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
+    let topic = &args.topic;
+    check_name(topic)?;
+    let masters = match &args.broker {
+        Some(address) => vec![address.clone()],
+        None => Vec::from_iter(admin.masters(args.cluster.as_deref()).await?.into_values()),
+    };
+    ensure!(
+        !masters.is_empty(),
+        "no master is registered on which the topic could be created"
+    );
+    let bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
+    let patch = TopicPatch {
+        read_queues: args.read_queues.or(args.queues).map(i32::from),
+        write_queues: args.write_queues.or(args.queues).map(i32::from),
+        perm: args.perm.as_ref().map(|perm| perm.chars().map(bit).sum()),
+        order: args.order,
+        ..TopicPatch::default()
+    };
+    let changes = admin
+        .plan_topic_patch(&masters, &default_config(topic), &patch)
+        .await
+        .with_context(|| format!("cannot read the settings of {topic}, so nothing was changed"))?;
+    let hidden: Vec<String> = changes
+        .iter()
+        .filter_map(|change| Some(format!("on {} {}", change.address, change.hiding_reason()?)))
+        .collect();
+    if !hidden.is_empty() {
+        let effect = format!("this hides messages of {topic}: {}", hidden.join("; "));
+        args.confirm.confirm(MessageLoss::Hidden, &effect)?;
+    }
+    let report = admin.apply_topic_changes(&changes).await;
+    for (address, result) in masters.iter().zip(&report.brokers) {
+        if result.is_ok() {
+            say!("create topic to {address} success.");
         }
     }
+    report.into_result()?;
+    Ok(())
+}
+
+async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
+    let (topic, cluster) = (&args.topic, args.cluster.as_deref());
+    let masters = Vec::from_iter(admin.masters(cluster).await?.into_values());
+    // Brokers accept the deletion of a topic that they do not have.
+    let present = admin
+        .topic_on_each(&masters, topic)
+        .await
+        .with_context(|| format!("cannot read the settings of {topic}, so nothing was deleted"))?;
+    if present.iter().all(Option::is_none) {
+        // An earlier call may have failed on a name server, which then still has the route.
+        let _ = admin.delete_topic_in_name_servers(topic, cluster).await;
+        return Err(AdminError::TopicNotFound(topic.clone()).into());
+    }
+    let effect = format!("this deletes the topic {topic} with all its messages");
+    args.confirm.confirm(MessageLoss::Deleted, &effect)?;
+    admin
+        .delete_topic(&masters, topic, cluster)
+        .await
+        .into_result()
+        .context("some servers may still have the topic; repeat the command")?;
+    say!("delete topic [{topic}] success.");
+    Ok(())
 }
 
 pub(crate) fn check_name(topic: &str) -> Result<()> {

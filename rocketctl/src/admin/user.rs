@@ -198,6 +198,32 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     Ok(entries)
 }
 
+/// A new entry replaces the user's entry for the same resource, so it takes over that one's actions
+/// and addresses.
+fn merge_permissions(
+    present: Option<AclInfo>,
+    new: &[PolicyEntryInfo],
+) -> Result<Vec<PolicyEntryInfo>> {
+    let mut entries = new.to_vec();
+    let policies = present.into_iter().flat_map(|acl| acl.policies);
+    let custom = policies.filter(|policy| policy.policy_type.as_deref() != Some("Default"));
+    for mut old in custom.flat_map(|policy| policy.entries) {
+        let Some(entry) = entries.iter_mut().find(|e| e.resource == old.resource) else {
+            continue;
+        };
+        if old.decision != entry.decision {
+            bail!(
+                "the user exists and is denied {}: remove that with `mqadmin deleteAcl` first",
+                old.resource
+            );
+        }
+        entry.actions.retain(|action| !old.actions.contains(action));
+        old.actions.append(&mut entry.actions);
+        *entry = old;
+    }
+    Ok(entries)
+}
+
 async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     if args.user.trim().is_empty() || args.user.trim() != args.user {
         bail!("{:?} is not the name of a user", args.user);
@@ -209,17 +235,20 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
         user_type: Some(if args.is_super { "Super" } else { "Normal" }.to_owned()),
         ..UserInfo::default()
     };
-    let acl = AclInfo {
-        subject: Some(format!("User:{}", args.user)),
-        policies: vec![PolicyInfo {
-            entries,
-            policy_type: None,
-        }],
-    };
+    let subject = format!("User:{}", args.user);
     let (admin, masters) = masters(global, &args.target).await?;
     for master in masters {
+        // Brokers accept a user who exists with the same password and type.
         admin.create_user(&master, &info).await?;
-        if !acl.policies[0].entries.is_empty() {
+        if !entries.is_empty() {
+            let present = admin.acl(&master, &subject).await?;
+            let acl = AclInfo {
+                subject: Some(subject.clone()),
+                policies: vec![PolicyInfo {
+                    entries: merge_permissions(present, &entries)?,
+                    policy_type: None,
+                }],
+            };
             admin.grant(&master, &acl).await?;
         }
         say!("created {} on {master}", args.user);

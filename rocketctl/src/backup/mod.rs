@@ -16,6 +16,7 @@ use jiff::Timestamp;
 use operator_core::names;
 use serde::Serialize;
 
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, time};
 use crate::time_args::{at, before, duration, now_ms};
 
@@ -123,6 +124,8 @@ pub(crate) struct BackupPruneArgs {
     /// Take this name from its backup, so that the backup is deleted like all others
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// The id becomes the name of a directory.
@@ -212,26 +215,44 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             }
             Ok(())
         }
-        BackupCommand::Prune(args) => {
-            let from = BackupRepository::open(&args.from)?;
-            if let Some(name) = &args.name {
-                from.remove_name(name).await?;
-                say!("no backup has the name {name} any more");
-            }
-            let Some(keep) = args.keep else {
-                return Ok(());
-            };
-            let pruned = backup::prune(&from, before(keep), now_ms()).await?;
-            say!(
-                "deleted {} backups and {} objects",
-                pruned.backups,
-                pruned.objects
-            );
-            Ok(())
-        }
+        BackupCommand::Prune(args) => prune(args).await,
         BackupCommand::Drill(args) => drill::run(args).await,
         BackupCommand::RestorePod(args) => pod::restore(args).await,
     }
+}
+
+async fn prune(args: &BackupPruneArgs) -> Result<()> {
+    let from = BackupRepository::open(&args.from)?;
+    let since = args.keep.map(before);
+    let mut effects = Vec::new();
+    if let Some(name) = &args.name {
+        let is_known = from.names().await?.contains(name);
+        ensure!(is_known, "no backup has the name {name}");
+        effects.push(format!(
+            "the backup {name} is no longer protected from deletion"
+        ));
+    }
+    effects.extend(since.map(|since| {
+        format!(
+            "this deletes the backups that only a restore to a time before {} needs",
+            time(since)
+        )
+    }));
+    args.confirm
+        .confirm(MessageLoss::Deleted, &effects.join("; "))?;
+    if let Some(name) = &args.name {
+        from.remove_name(name).await?;
+        say!("no backup has the name {name} any more");
+    }
+    if let Some(since) = since {
+        let pruned = backup::prune(&from, since, now_ms()).await?;
+        say!(
+            "deleted {} backups and {} objects",
+            pruned.backups,
+            pruned.objects
+        );
+    }
+    Ok(())
 }
 
 async fn create(args: &BackupCreateArgs) -> Result<()> {

@@ -20,6 +20,7 @@ use super::supervisor::{self, LocalClusterSupervisor, prepare};
 use crate::admin::cluster;
 use crate::admin::failover::summary;
 use crate::client::block_on;
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::console::ConsoleServer;
 use crate::manifest::{self, ClusterManifest};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
@@ -74,6 +75,8 @@ pub(crate) struct LocalClusterDownArgs {
     /// Also delete its data, logs and addresses
     #[arg(long)]
     delete_data: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 #[derive(Args, Debug)]
@@ -389,6 +392,10 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> 
         Err(e) => return Err(e),
     };
     let title = directory.title();
+    if args.delete_data {
+        let effect = format!("this deletes {title} with all its messages");
+        args.confirm.confirm(MessageLoss::Deleted, &effect)?;
+    }
     if directory.is_running() {
         let state = directory
             .state()

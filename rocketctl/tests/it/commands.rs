@@ -75,7 +75,7 @@ fn an_ordered_topic_gets_its_order_conf() {
     ));
     expect(3, 5);
     c.ok("mqadmin updateOrderConf -t fifo -m put -v down:3");
-    c.ok("topic create fifo --order -q 3");
+    c.ok("topic create fifo --order -q 3 --yes");
     assert!(
         c.ok("mqadmin updateOrderConf -t fifo -m get")
             .contains(":3;down:3")
@@ -182,7 +182,7 @@ fn a_group_is_listed_diagnosed_and_reset() {
             10
         );
         assert_eq!(lag(), 10);
-        let done = c.json("consumer reset billing -t orders --to latest --execute");
+        let done = c.json("consumer reset billing -t orders --to latest --execute --yes");
         assert_eq!((sum(&done, "skipped"), lag()), (10, 0));
     }
     let shown = c.ok("consumer describe billing");

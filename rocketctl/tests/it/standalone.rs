@@ -91,6 +91,12 @@ fn standalone(f: &LocalClusterFixture, ports: [u16; 4], options: &str) -> Server
     ServerProcess::start(command, broker, grpc)
 }
 
+/// A file of settings that `standalone` has written.
+fn saved(f: &LocalClusterFixture, file: &str) -> Value {
+    let path = f.directory.path().join("data/store/config").join(file);
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
 #[test]
 fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages() {
     let (f, runtime) = (LocalClusterFixture::new(), Runtime::new().unwrap());
@@ -114,10 +120,6 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
     // So gRPC clients are told the address that they were given.
     let config = run(&f, &names, "broker config -k useEndpointPortFromRequest");
     assert!(config.contains("true"), "{config}");
-    let saved = |file: &str| -> Value {
-        let path = f.directory.path().join("data/store/config").join(file);
-        serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
-    };
 
     // Inside a container, the published port leads nowhere.
     drop(broker);
@@ -126,7 +128,7 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
     });
     assert_eq!(server.stop(), Some(0));
     assert!(!f.directory.path().join("data/store/abort").exists());
-    let groups = &saved("subscriptionGroup.json")["subscriptionGroupTable"];
+    let groups = &saved(&f, "subscriptionGroup.json")["subscriptionGroupTable"];
     assert_eq!(groups["agents"]["attributes"]["lite.bind.topic"], "chats");
     assert_eq!(groups["billing"]["consumeMessageOrderly"], true);
 
@@ -134,6 +136,32 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
     server.await_line("RocketCluster is ready");
     assert!(run(&f, &names, "consume -t orders --from-first --count 1").contains("first"));
     assert_eq!(server.stop(), Some(0));
+}
+
+#[test]
+fn a_restart_of_standalone_keeps_the_settings_that_it_is_not_given() {
+    let (f, ports) = (LocalClusterFixture::new(), [(); 4].map(|()| free_port()));
+    let (names, broker) = (format!("127.0.0.1:{}", ports[0]), ports[1]);
+    let server = standalone(&f, ports, "-t orders:FIFO,other -q 16");
+    server.await_line("RocketCluster is ready");
+    run(&f, &names, "topic create orders --perm r");
+    let group = format!("mqadmin updateSubGroup -b 127.0.0.1:{broker} -g billing -r 3");
+    run(&f, &names, &group);
+    assert_eq!(server.stop(), Some(0));
+    for options in ["-t orders -g billing:FIFO", "-t other -q 2 -g billing"] {
+        let server = standalone(&f, ports, options);
+        server.await_line("RocketCluster is ready");
+        assert_eq!(server.stop(), Some(0));
+    }
+    let topics = &saved(&f, "topics.json")["topicConfigTable"];
+    let shape =
+        |name: &str| ["readQueueNums", "writeQueueNums", "perm"].map(|k| topics[name][k].clone());
+    assert_eq!([shape("orders"), shape("other")], [[16, 16, 4], [16, 2, 6]]);
+    assert_eq!(topics["orders"]["attributes"]["message.type"], "FIFO");
+    assert_eq!(topics["other"]["attributes"]["message.type"], "NORMAL");
+    let group = &saved(&f, "subscriptionGroup.json")["subscriptionGroupTable"]["billing"];
+    assert_eq!(group["retryMaxTimes"], 3);
+    assert_eq!(group["consumeMessageOrderly"], true);
 }
 
 #[test]

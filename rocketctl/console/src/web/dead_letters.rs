@@ -12,7 +12,7 @@ use super::check_name;
 use super::messages::{find, read};
 use super::mutation::{ConsoleMutationOutcome, ConsoleMutationRequest, MutationResultsPage};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
-use super::topics::{PRODUCER, encoded, route, stats};
+use super::topics::{PRODUCER, encoded, route, send_outcome, stats};
 use crate::cache::{AdminResponseCacheReader, LIST_TTL};
 use crate::pages::messages::MessageSearchResults;
 use crate::pages::{Pagination, topics};
@@ -179,8 +179,9 @@ async fn resend_one(
         .await
         .map_err(|error| error.to_string())?;
     let target = &queue.topic;
-    Ok(format!(
+    let detail = format!(
         "{} → {target} {} {}, offset {}",
         sent.status, queue.broker_name, sent.stored.queue_id, sent.stored.queue_offset
-    ))
+    );
+    send_outcome(&sent, detail)
 }

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
-    AdminClient, OrderConfUpdate, TopicChangeReport, publish_queues, route_brokers,
+    SendResult, TopicChange, TopicChangeReport, TopicPatch, publish_queues, route_brokers,
     select_broker_addr, send_to, unique_id,
 };
 use axum::extract::Path;
+use axum::http::StatusCode;
 use axum::response::Response;
 use futures::future::join_all;
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicStatsTable};
@@ -21,6 +22,7 @@ use crate::pages::{TopicKind, topics};
 
 /// The producer group of test messages.
 pub(super) const PRODUCER: &str = "console_producer";
+const DEFAULT_QUEUES: i32 = 8;
 const MAX_QUEUES: i32 = 1024;
 
 /// The statistics of a topic, by broker name.
@@ -245,119 +247,103 @@ pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequ
     ))
 }
 
-/// The settings in a form.
-fn settings(change: &ConsoleMutationRequest, name: &str) -> Result<TopicConfig, ConsolePageError> {
+/// The settings that are filled in.
+fn settings(change: &ConsoleMutationRequest) -> Result<TopicPatch, ConsolePageError> {
     let queues = change
         .number::<i32>("queues")
         .filter(|queues| (1..=MAX_QUEUES).contains(queues));
-    let Some(queues) = queues else {
+    if queues.is_none() && !change.get("queues").is_empty() {
         return Err(ConsolePageError::bad_request(format!(
             "A topic has 1 to {MAX_QUEUES} queues on each broker."
         )));
+    }
+    let mut patch = TopicPatch {
+        read_queues: queues,
+        write_queues: queues,
+        keeps_read_queues: true,
+        perm: match change.get("perm") {
+            "r" => Some(PERM_READ),
+            "w" => Some(PERM_WRITE),
+            "rw" => Some(PERM_READ | PERM_WRITE),
+            _ => None,
+        },
+        ..TopicPatch::default()
     };
-    let perm = match change.get("perm") {
-        "r" => PERM_READ,
-        "w" => PERM_WRITE,
-        _ => PERM_READ | PERM_WRITE,
-    };
-    Ok(TopicConfig::new(name, queues, perm))
+    if let kind @ ("FIFO" | "DELAY" | "TRANSACTION" | "LITE") = change.get("type") {
+        patch.attributes = BTreeMap::from([("message.type".to_owned(), kind.to_owned())]);
+    }
+    Ok(patch)
+}
+
+/// What a form would do on these brokers. They are asked, because the cache may be outdated.
+async fn plan(
+    change: &ConsoleMutationRequest,
+    name: &str,
+    masters: &BTreeMap<String, String>,
+) -> Result<Vec<TopicChange>, ConsolePageError> {
+    let (patch, addresses) = (settings(change)?, Vec::from_iter(masters.values().cloned()));
+    let default = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
+    let admin = change.visit.cluster.admin();
+    let planned = admin.plan_topic_patch(&addresses, &default, &patch).await;
+    planned.map_err(|error| ConsolePageError::new(StatusCode::BAD_GATEWAY, error.to_string()))
+}
+
+async fn apply(
+    change: &ConsoleMutationRequest,
+    title: &'static str,
+    name: &str,
+    masters: BTreeMap<String, String>,
+    changes: &[TopicChange],
+) -> Response {
+    let admin = change.visit.cluster.admin();
+    let report = admin.apply_topic_changes(changes).await;
+    change.visit.cluster.invalidate(name);
+    change.results(&MutationResultsPage::new(
+        title,
+        name,
+        format!("/topics/{}", encoded(name)),
+        outcomes(masters.into_keys().collect(), report),
+    ))
 }
 
 pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
-    let name = change.get("name").to_owned();
-    let config = match check_name(&name).and_then(|()| settings(&change, &name)) {
-        Ok(config) => config,
-        Err(problem) => return problem.show(&change.visit),
-    };
-    let cache = change.visit.cluster.reader();
-    let masters = match cache.masters().await {
-        Ok(masters) => masters,
+    let name = change.get("name");
+    if let Err(problem) = check_name(name) {
+        return problem.show(&change.visit);
+    }
+    let masters = match change.visit.cluster.reader().masters().await {
+        Ok(masters) => BTreeMap::from_iter(masters),
         Err(why) => return ConsolePageError::offline(&why).show(&change.visit),
     };
-    // Creating a topic again would change its settings unasked.
-    if cache
-        .topics()
-        .await
-        .value
-        .is_some_and(|topics| topics.contains(&name))
-    {
-        return ConsolePageError::new(
-            axum::http::StatusCode::CONFLICT,
+    let problem = match plan(&change, name, &masters).await {
+        // Creating a topic again would change its settings unasked.
+        Ok(changes) if changes.iter().any(|c| c.before.is_some()) => ConsolePageError::new(
+            StatusCode::CONFLICT,
             format!("The topic {name} exists already."),
-        )
-        .show(&change.visit);
-    }
-    let kind = change.get("type");
-    let attributes = matches!(kind, "FIFO" | "DELAY" | "TRANSACTION" | "LITE")
-        .then(|| format!("+message.type={kind}"));
-    let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
-    let admin = change.visit.cluster.admin();
-    let report = admin.apply_topic(
-        &addresses,
-        &config,
-        attributes.as_deref(),
-        OrderConfUpdate::Replace,
-    );
-    let results = outcomes(brokers, report.await);
-    change.visit.cluster.invalidate(&name);
-    change.results(&MutationResultsPage::new(
-        "Create topic",
-        &name,
-        format!("/topics/{}", encoded(&name)),
-        results,
-    ))
+        ),
+        Ok(changes) => return apply(&change, "Create topic", name, masters, &changes).await,
+        Err(problem) => problem,
+    };
+    problem.show(&change.visit)
 }
 
 pub(super) async fn change(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
-    let wanted = match settings(&change, &name) {
-        Ok(config) => config,
+    let masters = match route(&change.visit.cluster.reader(), &name).await {
+        Ok(route) => route_brokers(&route),
         Err(problem) => return problem.show(&change.visit),
     };
-    let cache = change.visit.cluster.reader();
-    let route = match route(&cache, &name).await {
-        Ok(route) => route,
-        Err(problem) => return problem.show(&change.visit),
+    let is_refused = |c: &TopicChange| c.hiding_reason().is_some() && change.get("hide").is_empty();
+    let problem = match plan(&change, &name, &masters).await {
+        Ok(changes) if changes.iter().any(|c| c.before.is_none()) => {
+            ConsolePageError::not_found(format!("A broker no longer has the topic {name}."))
+        }
+        Ok(changes) if changes.iter().any(is_refused) => ConsolePageError::bad_request(
+            "Consumers could no longer read this topic. Confirm that in the form.",
+        ),
+        Ok(changes) => return apply(&change, "Change topic", &name, masters, &changes).await,
+        Err(problem) => problem,
     };
-    let admin = change.visit.cluster.admin();
-    // One after the other, because each change of an ordered topic rewrites its `orderConf`.
-    let mut results = Vec::new();
-    for (broker, address) in route_brokers(&route) {
-        let result = change_on(admin, address, &wanted).await;
-        results.push(ConsoleMutationOutcome::new(broker, result));
-    }
-    change.visit.cluster.invalidate(&name);
-    change.results(&MutationResultsPage::new(
-        "Change topic",
-        &name,
-        format!("/topics/{}", encoded(&name)),
-        results,
-    ))
-}
-
-/// Keeps what the form does not show, such as the order and the attributes.
-async fn change_on(
-    admin: &AdminClient,
-    address: String,
-    wanted: &TopicConfig,
-) -> Result<String, String> {
-    let now = admin
-        .topic_config(&address, &wanted.topic_name)
-        .await
-        .map_err(|error| error.to_string())?
-        .ok_or("The broker does not have the topic.")?;
-    let config = TopicConfig {
-        // Otherwise messages in the other queues could not be consumed any more.
-        read_queue_nums: now.read_queue_nums.max(wanted.read_queue_nums),
-        write_queue_nums: wanted.write_queue_nums,
-        perm: wanted.perm,
-        ..now
-    };
-    admin
-        .apply_topic(&[address], &config, None, OrderConfUpdate::Merge)
-        .await
-        .into_result()
-        .map(Option::unwrap_or_default)
-        .map_err(|error| error.to_string())
+    problem.show(&change.visit)
 }
 
 pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
@@ -425,7 +411,10 @@ pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationReques
             sent.stored.queue_offset
         );
     }
-    let result = sent.map(|sent| format!("{}, offset {}", sent.status, sent.stored.queue_offset));
+    let result = sent.map_err(|error| error.to_string()).and_then(|sent| {
+        let detail = format!("{}, offset {}", sent.status, sent.stored.queue_offset);
+        send_outcome(&sent, detail)
+    });
     let target = format!("{} {}", queue.broker_name, queue.queue_id);
     change.results(&MutationResultsPage::new(
         "Send message",
@@ -433,6 +422,15 @@ pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationReques
         back,
         vec![ConsoleMutationOutcome::new(target, result)],
     ))
+}
+
+/// A send that is not acknowledged is shown as a failure.
+pub(super) fn send_outcome(sent: &SendResult, detail: String) -> Result<String, String> {
+    if sent.is_acknowledged() {
+        Ok(detail)
+    } else {
+        Err(detail)
+    }
 }
 
 /// A name as a part of an address.

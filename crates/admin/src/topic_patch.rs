@@ -1,0 +1,146 @@
+//! Changes some settings of a topic, and keeps the others as each broker has them.
+
+use std::collections::BTreeMap;
+
+use futures::future::{join_all, try_join_all};
+use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
+use protocol::response_code::REQUEST_CODE_NOT_SUPPORTED;
+
+use crate::client::AdminClient;
+use crate::error::Result;
+use crate::topic::{OrderConfUpdate, TopicChangeReport, attribute_changes};
+
+/// The settings of a topic that a user has given. The default changes nothing.
+#[derive(Clone, Debug, Default)]
+pub struct TopicPatch {
+    /// The number of queues that consumers read.
+    pub read_queues: Option<i32>,
+    /// The number of queues that producers write to.
+    pub write_queues: Option<i32>,
+    /// An existing topic gets no fewer read queues, so its messages can still be consumed.
+    pub keeps_read_queues: bool,
+    /// [`PERM_READ`], [`PERM_WRITE`] or both. Other bits of the permission stay.
+    pub perm: Option<i32>,
+    /// Marks the topic as ordered.
+    pub order: bool,
+    /// Attributes to set.
+    pub attributes: BTreeMap<String, String>,
+}
+
+/// What a [`TopicPatch`] does on one broker.
+#[derive(Clone, Debug)]
+pub struct TopicChange {
+    /// The broker's address.
+    pub address: String,
+    /// `None` if the topic is created.
+    pub before: Option<TopicConfig>,
+    after: TopicConfig,
+    /// Whether the broker's entry in the topic's `orderConf` is written.
+    writes_order_conf: bool,
+}
+
+impl TopicPatch {
+    /// A broker that lacks the topic begins with `template`.
+    fn change(
+        &self,
+        address: &str,
+        before: Option<TopicConfig>,
+        template: &TopicConfig,
+    ) -> TopicChange {
+        let mut after = before.as_ref().unwrap_or(template).clone();
+        after.write_queue_nums = self.write_queues.unwrap_or(after.write_queue_nums);
+        after.read_queue_nums = match (self.read_queues, &before) {
+            (Some(given), Some(old)) if self.keeps_read_queues => given.max(old.read_queue_nums),
+            (Some(given), _) => given,
+            (None, Some(old)) => old.read_queue_nums,
+            (None, None) => after.read_queue_nums.max(after.write_queue_nums),
+        };
+        if let Some(perm) = self.perm {
+            after.perm = (after.perm & !(PERM_READ | PERM_WRITE)) | perm;
+        }
+        after.order |= self.order;
+        after.attributes.extend(self.attributes.clone());
+        TopicChange {
+            address: address.to_owned(),
+            writes_order_conf: after.order
+                && (self.order || self.write_queues.is_some() || before.is_none()),
+            before,
+            after,
+        }
+    }
+}
+
+impl TopicChange {
+    /// Why consumers could no longer read some messages after this change, if so.
+    pub fn hiding_reason(&self) -> Option<String> {
+        let (before, after) = (self.before.as_ref()?, &self.after);
+        let (read, write) = (after.read_queue_nums, after.write_queue_nums);
+        if before.perm & !after.perm & PERM_READ != 0 {
+            Some("the topic loses its read permission".to_owned())
+        } else if read < before.read_queue_nums {
+            let all = before.read_queue_nums;
+            Some(format!("consumers read only {read} of its {all} queues"))
+        } else if write > read.max(before.write_queue_nums) {
+            Some(format!(
+                "producers write to {write} queues, but consumers read only {read}"
+            ))
+        } else {
+            None
+        }
+    }
+}
+
+impl AdminClient {
+    /// The settings of a topic on each of these brokers; `None` only where a broker says that it
+    /// does not have the topic. Unlike [`AdminClient::topic_config`], it works with RocketMQ 4.
+    pub async fn topic_on_each(
+        &self,
+        brokers: &[String],
+        topic: &str,
+    ) -> Result<Vec<Option<TopicConfig>>> {
+        try_join_all(brokers.iter().map(|broker| async move {
+            match self.topic_config(broker, topic).await {
+                Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) => {
+                    let mut all = self.topic_configs(broker).await?;
+                    Ok(all.topic_config_table.remove(topic))
+                }
+                found => found,
+            }
+        }))
+        .await
+    }
+
+    /// What a patch would do on each of these masters. Nothing is changed. A master that lacks the
+    /// topic begins with the settings of the first one that has it, or else with `default`, which
+    /// also names the topic.
+    pub async fn plan_topic_patch(
+        &self,
+        masters: &[String],
+        default: &TopicConfig,
+        patch: &TopicPatch,
+    ) -> Result<Vec<TopicChange>> {
+        let present = self.topic_on_each(masters, &default.topic_name).await?;
+        let template = present.iter().flatten().next().unwrap_or(default).clone();
+        let change = |(address, before): (&String, _)| patch.change(address, before, &template);
+        Ok(masters.iter().zip(present).map(change).collect())
+    }
+
+    /// Makes the changes of [`AdminClient::plan_topic_patch`]. A broker that is down keeps its
+    /// entry in the `orderConf` of an ordered topic, or keys would move to other queues.
+    pub async fn apply_topic_changes(&self, changes: &[TopicChange]) -> TopicChangeReport<String> {
+        let brokers = join_all(changes.iter().map(|change| async move {
+            let none = BTreeMap::new();
+            let before = change.before.as_ref().map_or(&none, |old| &old.attributes);
+            let attributes = attribute_changes(before, &change.after.attributes);
+            self.change_topic(&change.address, &change.after, attributes.as_deref())
+                .await
+        }))
+        .await;
+        let mut ordered = Vec::new();
+        for change in changes.iter().filter(|change| change.writes_order_conf) {
+            ordered.push((change.address.as_str(), &change.after));
+        }
+        self.finish_topic_change(brokers, &ordered, OrderConfUpdate::Merge)
+            .await
+    }
+}
