@@ -521,8 +521,9 @@ impl Broker {
                 }
             });
             let _ = handed.await;
+        } else {
+            self.ha.retire(state, deadline).await;
         }
-        self.ha.wait_for_slaves(state, deadline).await;
         (state.clients.forwarding).set_last_master(state.node.is_master());
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
@@ -530,7 +531,7 @@ impl Broker {
         forward::drain(state, deadline.into_std() + drain).await;
         let state_log = Arc::clone(&state.state_log);
         let _ = tokio::task::spawn_blocking(move || state_log.tick()).await;
-        self.ha.wait_for_slaves(state, deadline + drain).await;
+        ha::drain(state, deadline + drain).await;
         state.node.enter(BrokerLifecyclePhase::Stopped);
         state.acks.give_up_replicated();
         self.stop.cancel();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{AdminClient, send_to};
+use admin::send_to;
 use broker::{Broker, BrokerSettings};
 use config::broker::{BrokerConfig, BrokerRole, ConfigSource};
 use harness::{TIMEOUT, TestCluster, broker_config};

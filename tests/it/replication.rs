@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use admin::AdminClient;
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use broker_core::node::role::MasterAddress;
 use config::broker::BrokerRole;

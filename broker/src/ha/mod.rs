@@ -56,6 +56,7 @@ pub(crate) use self::failover::{Failover, MemberFiles};
 pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
 pub use self::protocol::MAX_CHUNK;
+pub(crate) use self::shutdown::drain;
 
 /// Interval of everything that depends on time: heartbeats, silent connections, sends that waited
 /// too long.

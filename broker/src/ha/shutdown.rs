@@ -14,29 +14,33 @@ use super::catch_up::registered_slaves;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl HaService {
-    /// On a master that refuses sends: waits until its running slaves have what the log has now
-    /// and, in controller mode, until a successor is elected if there is one. Gives up at
-    /// `deadline`.
-    pub(crate) async fn wait_for_slaves(&self, broker: &BrokerState, deadline: Instant) {
+    /// On a master that refuses sends and is still registered: waits until its running slaves have
+    /// what the log has now and, in controller mode, until a successor is elected if there is one.
+    /// Gives up at `deadline`.
+    pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written();
         let election_limit = broker.node.settings.election_timeout.duration() * 3 / 2;
-        if let Some(failover) = &self.failover {
-            failover.report_now();
-        }
         let done = async {
+            let Some(failover) = &self.failover else {
+                while broker.node.is_master() && lacks_copy(broker, end).await {
+                    sleep(POLL_INTERVAL).await;
+                }
+                return;
+            };
+            failover.report_now();
             let mut led_at = Instant::now();
             loop {
-                let member =
-                    (self.failover.as_ref()).map(|f| (f, f.member().last_report().activity));
-                let must_stay = match member {
-                    None => broker.node.is_master() && is_slave_behind(broker, end).await,
-                    Some((failover, MemberActivity::Leading)) => {
+                let activity = failover.member().last_report().activity;
+                let must_stay = match activity {
+                    MemberActivity::Leading => {
                         led_at = Instant::now();
-                        is_slave_behind(broker, end).await || failover.expects_successor()
+                        failover.could_lose(end)
+                            || lacks_copy(broker, end).await
+                            || failover.expects_successor()
                     }
                     // The slaves have everything. It stays to forward requests to the next master.
-                    Some((_, MemberActivity::Resigned)) => led_at.elapsed() < election_limit,
-                    Some(_) => false,
+                    MemberActivity::Resigned => led_at.elapsed() < election_limit,
+                    _ => false,
                 };
                 if !must_stay {
                     return;
@@ -47,22 +51,38 @@ impl HaService {
         if timeout_at(deadline, done).await.is_err() {
             tracing::warn!(
                 end,
-                "shutdownGracePeriodMs has passed, and a slave still lacks the end of the log: keep this broker's volume"
+                "shutdownGracePeriodMs has passed, and a slave may lack the end of the log: keep this broker's volume"
             );
         }
     }
 }
 
-/// Whether a running slave lacks the log up to `end`. One that is not connected runs if a name
-/// server lists it; they are asked while this broker is registered.
-async fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
+/// Waits until the connected slaves of a master have the rest of its log, such as the last offsets.
+/// Gives up at `deadline`.
+pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
+    let end = broker.store.written();
+    while broker.node.is_master() && is_slave_behind(broker, end) {
+        if Instant::now() >= deadline {
+            return tracing::warn!("a slave did not have the whole log when the broker stopped");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether a connected slave lacks the log up to `end`.
+fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
     let slaves = broker.replicas.list();
-    if slaves.iter().any(|s| s.acked.load(Ordering::Acquire) < end) {
+    slaves.iter().any(|s| s.acked.load(Ordering::Acquire) < end)
+}
+
+/// Whether a slave is behind, or the name servers list one that is not connected.
+async fn lacks_copy(broker: &BrokerState, end: u64) -> bool {
+    if is_slave_behind(broker, end) {
         return true;
     }
     if broker.node.registrar.state().registered() == 0 {
         return false;
     }
     let running = registered_slaves(broker, broker.node.name_server_client()).await;
-    running.is_some_and(|running| running.len() > slaves.len())
+    running.is_some_and(|running| running.len() > broker.replicas.list().len())
 }

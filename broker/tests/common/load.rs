@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use admin::AdminClient;
 use harness::eventually;
 use protocol::header::SendMessageRequestHeader;
 use protocol::{RemotingCommand, request_code, response_code};

@@ -21,7 +21,7 @@ pub(crate) const PREFERRED: &str = "brokerRole=SYNC_MASTER\n";
 pub(crate) const REQUIRED: &str = "brokerRole=SYNC_MASTER\nminInSyncReplicas=2\n";
 
 pub(crate) struct FailoverGroup {
-    names: NameServer,
+    names: Option<NameServer>,
     pub(crate) admin: AdminClient,
     pub(crate) members: Vec<TestMember>,
     _permit: GroupPermit,
@@ -78,14 +78,14 @@ impl FailoverGroup {
         Self {
             members: (0..members).map(member).collect(),
             admin,
-            names,
+            names: Some(names),
             _permit: permit,
         }
     }
 
     /// Lets this client make the administrative requests.
     pub(crate) fn sign_with(&mut self, client: RemotingClient) {
-        self.admin = admin_client_on(client, self.names.address().to_string());
+        self.admin = admin_client_on(client, self.names.as_ref().unwrap().address().to_string());
     }
 
     pub(crate) fn start_all(&mut self) {
@@ -170,6 +170,12 @@ impl FailoverGroup {
                 broker.shutdown().await;
             }
         }
-        self.names.shutdown().await;
+        self.stop_name_server().await;
+    }
+
+    pub(crate) async fn stop_name_server(&mut self) {
+        if let Some(names) = self.names.take() {
+            names.shutdown().await;
+        }
     }
 }

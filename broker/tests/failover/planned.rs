@@ -83,9 +83,9 @@ impl ProxiedPair {
         .await;
     }
 
-    /// Checks that a master that was told to stop refuses sends and stays, also when its slave has
-    /// lost its connection. Then lets the slave catch up.
-    async fn stays_until_healed(&mut self, master: usize) {
+    /// Checks that a master that was told to stop stays, also when its slave has lost its
+    /// connection.
+    async fn assert_stays(&mut self, master: usize) {
         for is_connected in [true, false] {
             if !is_connected {
                 self.replication[master].drop_connections();
@@ -97,8 +97,15 @@ impl ProxiedPair {
             })
             .await;
         }
+    }
+
+    async fn assert_refuses_sends(&self, master: usize) {
         let refused = self.group.client(master).send(message("late")).await;
-        assert_eq!(refused.code, response_code::SERVICE_NOT_AVAILABLE);
+        assert_eq!(refused.code, response_code::NO_PERMISSION);
+    }
+
+    /// Lets the slave catch up, and waits for the end of its master.
+    async fn heal(&mut self, master: usize) {
         self.replication[master].heal();
         eventually("it ends", async || self.group.members[master].has_ended()).await;
     }
@@ -142,10 +149,30 @@ async fn an_elected_master_that_stops_waits_for_its_slave_and_hands_over() {
     let acknowledged = pair.outrun_slave(master).await;
     pair.group.members[master].signal(Signal::TERM);
     pair.until_decided(master).await;
-    pair.stays_until_healed(master).await;
+    pair.assert_stays(master).await;
+    pair.assert_refuses_sends(master).await;
+    pair.heal(master).await;
     let (next, _) = pair.group.in_sync(&[1 - master]).await;
     let found = read_all(&pair.group.members[next].address).await;
     check("the next master", &acknowledged, &found);
+    pair.group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_the_controller_a_master_that_stops_waits_for_its_in_sync_slave() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut pair = ProxiedPair::start(dir.path(), [""; 2]).await;
+    let master = pair.group.settled().await;
+    pair.outrun_slave(master).await;
+    pair.group.stop_name_server().await;
+    pair.group.members[master].signal(Signal::TERM);
+    let end = pair.group.status(master).await.report.end;
+    pair.assert_stays(master).await;
+    pair.heal(master).await;
+    eventually("the slave's log", async || {
+        pair.group.status(1 - master).await.report.end >= end
+    })
+    .await;
     pair.group.end().await;
 }
 
@@ -169,7 +196,9 @@ async fn a_master_with_a_fixed_role_that_stops_waits_for_its_slave() {
     .await;
     let acknowledged = pair.outrun_slave(0).await;
     pair.group.members[0].signal(Signal::TERM);
-    pair.stays_until_healed(0).await;
+    pair.assert_stays(0).await;
+    pair.assert_refuses_sends(0).await;
+    pair.heal(0).await;
     let found = eventually("the slave's queues", async || {
         Some(read_all(&slave).await).filter(|found| found.len() >= acknowledged.len())
     })

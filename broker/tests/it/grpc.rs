@@ -21,7 +21,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::constants::EXTERNAL_ADDRESSES;
 use protocol::{RemotingCommand, request_code, response_code};
-use remoting::{ClientConfig, RemotingClient};
 use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};

@@ -5,13 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
-use admin::AdminClient;
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
 use harness::{TIMEOUT, eventually, name_server, small_config, start_broker};
 use protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
 use protocol::{RemotingCommand, json, request_code};
-use remoting::RemotingClient;
 
 use crate::ha::support::{level, points_at};
 use crate::support::TestClient;

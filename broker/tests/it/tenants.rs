@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ::config::key::Redacted;
-use admin::AdminClient;
 use broker::processor::{SERVED_DIRECTLY, served};
 use broker::{Broker, BrokerConfig};
 use bytes::Bytes;

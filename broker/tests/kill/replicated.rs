@@ -9,10 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use admin::AdminClient;
 use harness::{env_number, eventually, free_port, name_server, seeded_rng};
 use namesrv::NameServer;
-use remoting::client::RemotingClient;
 
 use crate::common::load::{
     AcknowledgedMessages, FoundMessages, LoadGenerator, TOPIC, check, read_all,

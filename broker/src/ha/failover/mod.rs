@@ -268,6 +268,13 @@ impl Failover {
         Some(confirm.min(self.broker.store.written()))
     }
 
+    /// On a master: whether a member could be elected that lacks acknowledged messages before `end`.
+    pub(super) fn could_lose(&self, end: u64) -> bool {
+        let (config, mut member) = (self.broker.node.config(), self.member());
+        let epoch = member.leading_epoch();
+        !is_synchronous(&config) && epoch.is_some_and(|epoch| !member.is_replicated(epoch, end))
+    }
+
     /// On a master that stops: whether the controller may still name a successor. A slave that is
     /// about to join the in-sync set will be one.
     pub(super) fn expects_successor(&self) -> bool {

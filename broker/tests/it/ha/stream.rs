@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use broker::ha::protocol::{HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header};
 use broker::{Broker, BrokerConfig};
