@@ -51,7 +51,7 @@ struct GroupSubscription {
     data: Arc<SubscriptionData>,
     /// The connection that sent it.
     from: u64,
-    _memory: MemoryReservation,
+    memory: MemoryReservation,
 }
 
 #[derive(Debug)]
@@ -433,14 +433,19 @@ impl ConsumerGroupState {
                 }
                 continue;
             }
-            let before = self
-                .subscriptions
-                .remove(&data.topic)
-                .map(|known| known.data);
-            let Some(_memory) = memory.try_reserve(ledger::subscription_bytes(data)) else {
+            let bytes = ledger::subscription_bytes(data);
+            let admitted = match self.subscriptions.get_mut(&data.topic) {
+                None => memory.try_reserve(bytes).map(|reserved| (None, reserved)),
+                Some(known) => (known.memory.try_grow_to(bytes))
+                    .then(|| self.subscriptions.remove(&data.topic))
+                    .flatten()
+                    .map(|known| (Some(known.data), known.memory)),
+            };
+            let Some((before, mut reserved)) = admitted else {
                 is_complete = false;
                 continue;
             };
+            reserved.resize(bytes);
             match before {
                 None => {
                     tracing::info!(
@@ -465,7 +470,7 @@ impl ConsumerGroupState {
             let new = GroupSubscription {
                 data: Arc::new(data.clone()),
                 from,
-                _memory,
+                memory: reserved,
             };
             self.subscriptions.insert(data.topic.clone(), new);
         }
@@ -576,6 +581,11 @@ pub(super) mod tests {
         };
         assert!(register(1, &long, 1) && pool.used() > long.len());
         assert!(register(1, "*", 1) && pool.used() < long.len());
+        let others = pool.charge(pool.limit() - pool.used());
+        assert!(!register(1, &long, 2), "no room");
+        let kept = consumers.group("G").unwrap().subscription("T").unwrap();
+        assert_eq!(kept.sub_string, "*");
+        drop(others);
         assert!(register(2, &long, 2));
         consumers.connection_closed(2);
         assert!(pool.used() > long.len());
