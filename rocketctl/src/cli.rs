@@ -147,6 +147,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             };
         }
         Some((MulticallProgram::Plugin, args)) => {
+            output::outlive_reader();
             return match kubernetes::parse(args) {
                 Ok(cli) => finish("kubectl rocket", kubernetes::run(cli)),
                 Err(e) => explain(&e),

@@ -23,6 +23,14 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
+    /// The question for `--accept-loss`, if that is given.
+    pub(crate) fn confirm_loss(&self, accept_loss: bool) -> Result<()> {
+        if !accept_loss {
+            return Ok(());
+        }
+        self.confirm(MessageLoss::Deleted, "Acknowledged messages may be lost")
+    }
+
     /// Fails unless the command may go ahead. Call it before the first change. `effect` is a
     /// sentence without its period.
     pub(crate) fn confirm(&self, loss: MessageLoss, effect: &str) -> Result<()> {

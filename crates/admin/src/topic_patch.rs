@@ -40,6 +40,13 @@ pub struct TopicChange {
 }
 
 impl TopicPatch {
+    fn is_only_perm(&self) -> bool {
+        self.perm.is_some()
+            && self.read_queues.or(self.write_queues).is_none()
+            && !self.order
+            && self.attributes.is_empty()
+    }
+
     /// A broker that lacks the topic begins with `template`.
     fn change(
         &self,
@@ -73,7 +80,8 @@ impl TopicPatch {
 impl TopicChange {
     /// Why consumers could no longer read some messages after this change, if so.
     pub fn hiding_reason(&self) -> Option<String> {
-        let (before, after) = (self.before.as_ref()?, &self.after);
+        let (none, after) = (TopicConfig::new("", 0, 0), &self.after);
+        let before = self.before.as_ref().unwrap_or(&none);
         let (read, write) = (after.read_queue_nums, after.write_queue_nums);
         if before.perm & !after.perm & PERM_READ != 0 {
             Some("the topic loses its read permission".to_owned())
@@ -112,7 +120,7 @@ impl AdminClient {
 
     /// What a patch would do on each of these masters. Nothing is changed. A master that lacks the
     /// topic begins with the settings of the first one that has it, or else with `default`, which
-    /// also names the topic.
+    /// also names the topic. A change of the permission alone creates the topic on no further master.
     pub async fn plan_topic_patch(
         &self,
         masters: &[String],
@@ -122,7 +130,10 @@ impl AdminClient {
         let present = self.topic_on_each(masters, &default.topic_name).await?;
         let template = present.iter().flatten().next().unwrap_or(default).clone();
         let change = |(address, before): (&String, _)| patch.change(address, before, &template);
-        Ok(masters.iter().zip(present).map(change).collect())
+        let creates = !patch.is_only_perm() || present.iter().all(Option::is_none);
+        let affected = masters.iter().zip(present);
+        let affected = affected.filter(|(_, before)| creates || before.is_some());
+        Ok(affected.map(change).collect())
     }
 
     /// Makes the changes of [`AdminClient::plan_topic_patch`]. A broker that is down keeps its

@@ -10,6 +10,7 @@ use protocol::body::{DLedgerState, DLedgerStatus};
 use protocol::controller::{GroupState, GroupStatus, MemberId, MemberStatus};
 use protocol::response_code::{self, REQUEST_CODE_NOT_SUPPORTED};
 
+use crate::confirm::ConfirmArgs;
 use crate::output::{TextTable, time};
 
 /// Limit for a server that is only asked what it is.
@@ -30,6 +31,8 @@ pub(crate) struct PromoteArgs {
     /// If the master is gone, also take a member that may lack acknowledged messages
     #[arg(long)]
     accept_loss: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// Who decides the role of a broker.
@@ -63,6 +66,7 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
 }
 
 pub(crate) async fn promote(admin: &AdminClient, args: &PromoteArgs) -> Result<()> {
+    args.confirm.confirm_loss(args.accept_loss)?;
     let (group, to) = (args.group.as_str(), args.to.as_deref());
     let mut registered = admin.cluster_info().await?.broker_addr_table;
     let addresses = (registered.remove(group))

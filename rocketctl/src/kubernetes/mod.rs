@@ -22,6 +22,7 @@ use operator_core::build::{
 use operator_core::survival::FailureDomain;
 use serde_json::{Value, json};
 
+use crate::confirm::ConfirmArgs;
 use crate::output::OutputFormat;
 
 /// Shows and operates RocketClusters in Kubernetes.
@@ -129,6 +130,8 @@ enum KubectlPluginCommand {
         /// If the master is gone, promote it although it may lack acknowledged messages
         #[arg(long)]
         accept_loss: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Give an empty volume to a slave or follower, or to a pod whose volume is out of reach
     Rebuild {
@@ -139,6 +142,8 @@ enum KubectlPluginCommand {
         /// Give up a volume that is out of reach although no master has its messages
         #[arg(long)]
         accept_loss: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Show the logs of all pods, or of one
     Logs {
@@ -237,12 +242,18 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             pod,
             target,
             accept_loss,
-        } => promote::run(&kubectl, &kubectl.cluster_name(&target)?, &pod, accept_loss),
+            confirm,
+        } => {
+            confirm.confirm_loss(accept_loss)?;
+            promote::run(&kubectl, &kubectl.cluster_name(&target)?, &pod, accept_loss)
+        }
         KubectlPluginCommand::Rebuild {
             pod,
             target,
             accept_loss,
+            confirm,
         } => {
+            confirm.confirm_loss(accept_loss)?;
             let name = kubectl.cluster_name(&target)?;
             let component = if pod.contains("namesrv-") && !pod.contains("broker-") {
                 "namesrv"

@@ -161,6 +161,8 @@ fn topic_create_keeps_what_is_not_given_on_each_broker() {
     assert_eq!(c.shapes("wide"), [[12, 12, 6]; 2]);
     // A broker that lacks the topic gets it as the other one has it.
     c.ok("mqadmin updateTopic -b $B -t half -r 3 -w 3 -a +message.type=DELAY");
+    c.ok("topic create half --perm rw");
+    assert_eq!(c.topics("half")[0], None);
     c.ok("topic create half");
     let [first, second] = c.topics("half");
     assert_eq!(first, second);
@@ -260,6 +262,7 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
         // More queues on one broker, and fewer on the other.
         "topic create orders -q 3",
         "topic create orders --write-queues 5",
+        "topic create new --read-queues 4",
         "topic create orders --read-queues 1",
         "topic create orders --perm w",
         "broker config brokerPermission=2",
@@ -318,6 +321,7 @@ fn on_a_terminal_hiding_and_deleting_ask_first() {
         assert_eq!(ask(line, "y"), (Some(0), true), "{line}");
         assert_ne!(state(), before, "{line}");
     }
+    assert_eq!(ask("promote broker-a --accept-loss", "n"), (Some(1), true));
     for line in [
         "topic create orders",
         "topic create orders --perm r",
