@@ -46,6 +46,8 @@ const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// Limit for the response to a request to the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait of a leader that stops for a member that could take over.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the check whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after the return of a member until the leader registers again. A member that comes back may
@@ -474,9 +476,12 @@ impl DLedgerHandle {
         self.inbox.push(RaftDriverEvent::Retire);
         let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
         let alone = |s: &RaftStatus| s.conf.voters.len() < 2;
-        let until = Instant::now() + limit;
-        while self.status().is_some_and(|s| leads(&s) && !alone(&s)) {
-            if Instant::now() >= until {
+        let began = Instant::now();
+        while let Some(status) = self.status().filter(|s| leads(s) && !alone(s)) {
+            let mut others = status.members.iter();
+            let has_successor = others.any(|m| m.voter && m.active && m.recovered && m.fit);
+            let waited = began.elapsed();
+            if waited >= limit || !has_successor && waited >= SUCCESSOR_TIMEOUT {
                 tracing::warn!("the leadership could not be transferred");
                 return;
             }
