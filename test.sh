@@ -96,7 +96,7 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   # Most tests wait for something most of the time. Those that need a core take turns.
   RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))} \
     cargo test --workspace --locked --no-fail-fast --tests --config "target.'cfg(all())'.runner = [$runner]" \
-    -- -Z unstable-options --report-time | tee "$beside/tests"
+    -- -Z unstable-options --report-time 2>&1 | tee "$beside/tests"
   code=$?
   sed -nE 's/^test (.*) \.\.\. .* <([0-9.]+)s>$/\2 \1/p' "$beside/tests" | sort -rn >"$times"
   printf '\nthe slowest tests, in seconds (all are in %s):\n' "$times"

@@ -159,8 +159,17 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     master
         .ok(code::GET_TOPIC_CONFIG, &[("topic", "Made")])
         .await;
+    cluster.end().await;
+}
 
-    // A request for the master of this term goes no further.
+/// The refusal comes after an election timeout, in which the request waits for a later term.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_the_master_of_this_term_goes_no_further() {
+    let dir = tempfile::tempdir().unwrap();
+    let timeout = "electionTimeoutMs=6000\n";
+    let (cluster, leader) = group(&dir, timeout).await;
+    let follower = client(&cluster, (leader + 1) % 3);
+    served(&follower, numbered(1)).await;
     let term = cluster.status(leader).await.unwrap().term;
     let mut forwarded = numbered(2).with_ext("masterTerm", term.to_string());
     forwarded.flag = 1 << 8;

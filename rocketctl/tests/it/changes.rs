@@ -262,7 +262,6 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
         // More queues on one broker, and fewer on the other.
         "topic create orders -q 3",
         "topic create orders --write-queues 5",
-        "topic create new --read-queues 4",
         "topic create orders --read-queues 1",
         "topic create orders --perm w",
         "broker config brokerPermission=2",
@@ -284,6 +283,8 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
                 .all(|(data, topic)| data.read_queue_nums == topic.unwrap().config.read_queue_nums)
         }));
     }
+    c.fails("topic create new --read-queues 4", "--yes");
+    assert_eq!(c.topics("new"), [None, None]);
     c.ok("broker config fileReservedTime=1");
     c.ok("topic delete orders");
     assert_eq!(c.topics("orders"), [None, None]);

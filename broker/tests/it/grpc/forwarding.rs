@@ -136,6 +136,7 @@ async fn client_of(member: &Broker) -> GrpcTestClient {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_send_that_waits_for_the_master_needs_memory() {
+    let _permit = group_permit().await;
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group_with_topic(&directories).await;
     let (client, pool) = (
@@ -168,6 +169,7 @@ async fn a_small_send_that_waits_for_the_master_needs_memory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_response_waits_for_its_memory() {
+    let _permit = group_permit().await;
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group_with_topic(&directories).await;
     let (remoting, client) = (

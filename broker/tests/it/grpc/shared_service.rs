@@ -272,6 +272,7 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
         config.grpc_server_port = port;
         config.max_in_flight_bytes_per_connection = 65_536;
         config.slave_timeout = 600_000;
+        config.shutdown_grace_period_ms = 0;
     });
     let rig = builder.start().await;
     rig.admin.create_topic("T", 1).await;
