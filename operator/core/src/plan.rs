@@ -829,7 +829,7 @@ pub struct UnhealthyPod {
 pub enum PodAvailability {
     /// The pod does not exist, or it is stopping.
     Away,
-    /// It is not ready, or clients cannot reach it, so it serves nobody.
+    /// It is not ready, or clients cannot reach it, so it takes no sends.
     Nothing,
     /// It follows its master and is behind, so nobody depends on it.
     Behind,

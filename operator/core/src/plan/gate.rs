@@ -64,6 +64,8 @@ pub(super) enum StepRisk {
     Quorum,
     /// The last writable queue of a topic.
     LastWritableQueue,
+    /// The broker from which consumers read while its master is away.
+    LastReadableQueue,
     /// The only copy of a message.
     LastCopy,
     /// Messages that consumers have not read.
@@ -131,6 +133,7 @@ impl<'a> SafetyGate<'a> {
             GatedStep::RestartBroker(wanted, pod) => {
                 self.keeps_quorum(wanted, pod)?;
                 self.restart_keeps_queues(wanted, pod)?;
+                self.keeps_readable_queues(wanted, pod)?;
                 if check_healthy(self.observed, wanted, None).is_ok() {
                     self.has_proven_image()?;
                     self.spreads_no_failure(wanted.group)?;

@@ -446,6 +446,28 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
 }
 
 #[test]
+fn a_slave_whose_master_is_away_is_not_restarted_while_consumers_read_from_it() {
+    let (master, slave) = ("demo-broker-0-0", "demo-broker-0-1");
+    for mode in ["2m-2s-async", "2m-2s-sync"] {
+        let cluster = cluster(json!({"mode": mode}));
+        let mut observed = with_replication(&cluster);
+        new_image(&mut observed);
+        // A drain has evicted the master. Its new pod is starting, still with the old image.
+        pod(&mut observed, master).ready = false;
+        pod(&mut observed, master).server = None;
+        pod(&mut observed, slave).ready = false;
+        assert_eq!(restart(&plan(&cluster, &observed)), Some(master), "{mode}");
+
+        let mut given_up = observed.clone();
+        pod(&mut given_up, master).ignored = true;
+        assert_eq!(restart(&plan(&cluster, &given_up)), Some(slave), "{mode}");
+
+        pod(&mut observed, slave).server = None;
+        assert_eq!(restart(&plan(&cluster, &observed)), Some(slave), "{mode}");
+    }
+}
+
+#[test]
 fn what_a_broker_says_of_itself_is_told() {
     let cluster = cluster(json!({"mode": "2m-2s-sync"}));
     let mut observed = with_replication(&cluster);

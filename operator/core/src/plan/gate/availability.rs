@@ -3,7 +3,7 @@
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::api::{BrokerStatusRole, ClusterMode};
-use crate::build::{PERMISSION, allows_writes};
+use crate::build::{PERMISSION, allows_writes, configured_role};
 use crate::names;
 use crate::plan::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use crate::plan::{DesiredPod, ObservedPod, OutdatedPod, failover};
@@ -110,6 +110,30 @@ impl SafetyGate<'_> {
             )),
             None => Ok(()),
         }
+    }
+
+    /// With fixed roles, a slave is not ready while its master is away, but consumers read from it.
+    pub(super) fn keeps_readable_queues(
+        &self,
+        wanted: &DesiredPod,
+        pod: &ObservedPod,
+    ) -> Result<(), StepBlocker> {
+        let cluster = self.cluster;
+        let master = names::broker_pod(&cluster.name, wanted.group, 0);
+        let has_no_master =
+            |group: &ObservedBrokerGroup| group.failover.is_none() && group.master.is_none();
+        let serves_consumers = configured_role(cluster, wanted.group, wanted.ordinal)
+            == Some(BrokerStatusRole::Slave)
+            && !cluster.broker.follows_source(wanted.group)
+            && self.group(wanted.group).is_some_and(has_no_master)
+            && pod.server.as_ref().is_some_and(|server| server.registered);
+        if !serves_consumers || self.observed.pod(&master).is_some_and(|pod| pod.ignored) {
+            return Ok(());
+        }
+        StepRisk::LastReadableQueue.waits(format!(
+            "{} serves the consumers until {master} is ready",
+            pod.name
+        ))
     }
 
     pub(super) fn fence_keeps_queues(&self, pod: &str) -> Result<(), StepBlocker> {
