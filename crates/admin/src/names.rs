@@ -9,17 +9,32 @@ use protocol::body::{
 };
 use protocol::constants::MASTER_ID;
 
+use crate::error::{AdminError, Result};
+
 /// The consumer group as which tools read messages.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
 /// The addresses of the masters, by broker name. While a group has no master, another replica
-/// stands in: it answers requests, and refuses changes with a reason, so nobody takes them for
-/// done.
+/// stands in: it answers requests, and refuses most changes. See [`require_masters`] for the others.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
     brokers
         .iter()
         .filter_map(|(name, data)| Some((name.clone(), address_of(data)?)))
         .collect()
+}
+
+/// Checks that these groups have masters. A slave confirms the deletion of a topic, a reset of
+/// offsets and a change of its configuration, but its master never learns of them.
+///
+/// # Errors
+///
+/// [`AdminError::NoMaster`] with the first group that has none.
+pub fn require_masters<'a>(groups: impl IntoIterator<Item = &'a BrokerData>) -> Result<()> {
+    let mut groups = groups.into_iter();
+    match groups.find(|group| !group.broker_addrs.contains_key(&MASTER_ID)) {
+        Some(group) => Err(AdminError::NoMaster(group.broker_name.clone())),
+        None => Ok(()),
+    }
 }
 
 /// An address for a broker name of a route: the master's, or else that of any replica.

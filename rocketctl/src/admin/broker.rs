@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::AdminClient;
+use admin::{AdminClient, require_masters};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use config::broker::find_key;
@@ -75,6 +75,16 @@ impl BrokerSelector {
         })?])
     }
 
+    /// Fails if a slave would stand in for a selected master.
+    async fn require_masters(&self, admin: &AdminClient) -> Result<()> {
+        if self.address.is_none() {
+            let mut groups = admin.cluster_info().await?.broker_addr_table;
+            groups.retain(|name, _| self.name.as_ref().is_none_or(|selected| selected == name));
+            require_masters(groups.values())?;
+        }
+        Ok(())
+    }
+
     /// With an address no name server is needed.
     fn admin(&self, global: &GlobalArgs) -> Result<AdminClient> {
         match &self.address {
@@ -103,6 +113,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
             let admin = args.which.admin(global)?;
             let addresses = args.which.addresses(&admin).await?;
             if !args.changes.is_empty() {
+                args.which.require_masters(&admin).await?;
                 return change_config(&admin, &addresses, &args).await;
             }
             let wanted = args.key.as_deref().unwrap_or_default();
@@ -169,19 +180,26 @@ async fn change_config(
 
 /// What the change of a key does to stored messages.
 fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
-    if key == "cleanFileForciblyEnable" {
-        let is_on = |value: &str| value.eq_ignore_ascii_case("true");
-        return (is_on(new) && !is_on(old)).then_some(MessageLoss::Deleted);
-    }
-    let (old, new): (i64, i64) = (old.parse().ok()?, new.parse().ok()?);
-    let is_readable = |perm: i64| perm.max(0) & i64::from(PERM_READ) != 0;
-    match key {
-        "brokerPermission" if is_readable(old) && !is_readable(new) => Some(MessageLoss::Hidden),
-        "fileReservedTime" | "diskSpaceCleanForciblyRatio" | "minLiteTTl" if new < old => {
-            Some(MessageLoss::Deleted)
+    let is_on = |value: &str| value.eq_ignore_ascii_case("true");
+    let number = |value: &str| value.parse::<i64>().ok();
+    let is_lower = (number(new).zip(number(old))).is_some_and(|(new, old)| new < old);
+    let is_readable =
+        |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
+    let (loss, applies) = match key {
+        "brokerPermission" => (MessageLoss::Hidden, is_readable(old) && !is_readable(new)),
+        "storePathRootDir" | "storePathCommitLog" | "storePathDLedgerCommitLog" => {
+            (MessageLoss::Hidden, new != old)
         }
-        _ => None,
-    }
+        "enableDLegerCommitLog" => (MessageLoss::Hidden, is_on(new) != is_on(old)),
+        "timerWheelEnable" | "enableLmq" => (MessageLoss::Hidden, is_on(old) && !is_on(new)),
+        "cleanFileForciblyEnable" => (MessageLoss::Deleted, is_on(new) && !is_on(old)),
+        "fileReservedTime"
+        | "diskSpaceCleanForciblyRatio"
+        | "minLiteTTl"
+        | "transactionCheckMax" => (MessageLoss::Deleted, is_lower),
+        _ => return None,
+    };
+    applies.then_some(loss)
 }
 
 fn parse_key_value(text: &str) -> Result<(String, String)> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use admin::{
     AdminClient, GroupDescription, GroupSummary, LiteLagSummary, OffsetResetTarget, consumer_lag,
+    require_masters,
 };
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
@@ -224,6 +225,9 @@ pub(super) fn note_covered_brokers(route: &TopicRouteData) {
 async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     let (group, topic) = (&args.group, &args.topic);
     let route = admin.require_route(topic).await?;
+    if args.execute {
+        require_masters(&route.broker_datas)?;
+    }
     require_group(admin, group).await?;
     let mut rows = admin.preview_reset(&route, group, topic, args.to).await?;
     let mut errors = Vec::new();

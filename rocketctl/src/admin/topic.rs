@@ -1,7 +1,8 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
 use admin::{
-    AdminClient, AdminError, MAX_NAME_LENGTH, TopicPatch, is_system_topic, is_valid_name, perm_text,
+    AdminClient, AdminError, MAX_NAME_LENGTH, TopicPatch, is_system_topic, is_valid_name,
+    perm_text, require_masters,
 };
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
@@ -197,9 +198,9 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
     let report = admin.apply_topic_changes(&changes).await;
-    for (address, result) in masters.iter().zip(&report.brokers) {
+    for (change, result) in changes.iter().zip(&report.brokers) {
         if result.is_ok() {
-            say!("create topic to {address} success.");
+            say!("create topic to {} success.", change.address);
         }
     }
     report.into_result()?;
@@ -209,6 +210,9 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
 async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
     let (topic, cluster) = (&args.topic, args.cluster.as_deref());
     let masters = Vec::from_iter(admin.masters(cluster).await?.into_values());
+    let route = admin.topic_route(topic).await?;
+    let groups = route.iter().flat_map(|route| &route.broker_datas);
+    require_masters(groups.filter(|group| cluster.is_none_or(|name| name == group.cluster)))?;
     // Brokers accept the deletion of a topic that they do not have.
     let present = admin
         .topic_on_each(&masters, topic)

@@ -71,6 +71,8 @@ pub(crate) struct BackupCreateArgs {
     /// A directory with room for the restored store of a drill
     #[arg(long, value_name = "DIR", requires = "drill_every")]
     drill_dir: Option<PathBuf>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 #[derive(Args, Debug)]
@@ -256,6 +258,10 @@ async fn prune(args: &BackupPruneArgs) -> Result<()> {
 }
 
 async fn create(args: &BackupCreateArgs) -> Result<()> {
+    if args.keep.is_some() {
+        let effect = format!("this deletes the older backups in {}", args.to);
+        args.confirm.confirm(MessageLoss::Deleted, &effect)?;
+    }
     if let Some(every) = args.every {
         return agent::run(args, every).await;
     }

@@ -91,11 +91,12 @@ impl TwoBrokers {
         }));
     }
 
-    /// Registers `broker-c` with the topic `orders`, at an address where nobody listens.
-    fn register_unreachable_broker(&self) {
+    /// Registers a member of `broker-c` with the topic `orders`.
+    fn register(&self, broker_id: i64, address: &str) {
         let header = RegisterBrokerRequestHeader {
             broker_name: "broker-c".to_owned(),
-            broker_addr: UNREACHABLE.to_owned(),
+            broker_addr: address.to_owned(),
+            broker_id,
             cluster_name: "DefaultCluster".to_owned(),
             ..RegisterBrokerRequestHeader::default()
         };
@@ -161,7 +162,8 @@ fn topic_create_keeps_what_is_not_given_on_each_broker() {
     assert_eq!(c.shapes("wide"), [[12, 12, 6]; 2]);
     // A broker that lacks the topic gets it as the other one has it.
     c.ok("mqadmin updateTopic -b $B -t half -r 3 -w 3 -a +message.type=DELAY");
-    c.ok("topic create half --perm rw");
+    let printed = c.ok("topic create half --perm rw");
+    assert!(printed.contains(&c.addresses()[1]), "{printed}");
     assert_eq!(c.topics("half")[0], None);
     c.ok("topic create half");
     let [first, second] = c.topics("half");
@@ -284,6 +286,9 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
         }));
     }
     c.fails("topic create new --read-queues 4", "--yes");
+    for change in ["timerWheelEnable=false", "storePathCommitLog=elsewhere"] {
+        c.fails(&format!("broker config {change}"), "--yes");
+    }
     assert_eq!(c.topics("new"), [None, None]);
     c.ok("broker config fileReservedTime=1");
     c.ok("topic delete orders");
@@ -350,6 +355,10 @@ fn on_a_terminal_data_and_backups_are_deleted_after_a_question() {
     f.ok(&[
         "backup", "create", "--store", store, "--to", backups, "--name", "first",
     ]);
+    let create = [
+        "backup", "create", "--store", store, "--to", backups, "--keep", "1s",
+    ];
+    assert_eq!(on_terminal(&f, &create, "n"), (Some(1), true));
     for what in [["--keep", "1s"], ["--name", "first"]] {
         let prune = [&["backup", "prune", "--from", backups], &what[..]].concat();
         assert_eq!(on_terminal(&f, &prune, "n"), (Some(1), true));
@@ -401,7 +410,7 @@ fn a_command_fails_if_one_broker_does_not_answer() {
     let c = TwoBrokers::start(BrokerRole::AsyncMaster);
     c.create_topic("orders");
     c.ok("consume -t orders -g billing --from-first");
-    c.register_unreachable_broker();
+    c.register(0, UNREACHABLE);
     for line in [
         "cluster list",
         "cluster list -o json",
@@ -430,6 +439,39 @@ fn a_command_fails_if_one_broker_does_not_answer() {
     c.runtime.block_on(gone).unwrap();
     let last = errors.last().unwrap().unwrap();
     assert_eq!(consumer.wait().unwrap().code(), Some(1), "{last}");
+}
+
+#[test]
+fn a_change_fails_if_a_group_has_only_its_slave() {
+    let c = TwoBrokers::start(BrokerRole::AsyncMaster);
+    c.create_topic("orders");
+    c.ok("consume -t orders -g billing --from-first");
+    let slave = c.runtime.block_on(spawn_broker(broker::BrokerConfig {
+        broker_name: "broker-c".to_owned(),
+        broker_id: 1,
+        broker_role: BrokerRole::Slave,
+        ..broker_config(
+            &c.servers.name_server,
+            &c.fixture.directory.path().join("slave"),
+        )
+    }));
+    c.register(0, UNREACHABLE);
+    c.register(1, &slave.state.node.address());
+    let gone = c
+        .admin()
+        .unregister_broker("DefaultCluster", "broker-c", UNREACHABLE, 0);
+    c.runtime.block_on(gone).unwrap();
+    for line in [
+        "topic delete orders",
+        "consumer reset billing -t orders --to earliest --execute",
+        "broker config traceOn=false",
+        "broker config traceOn=false --name broker-c",
+    ] {
+        c.fails(line, "broker-c has no master");
+    }
+    assert_eq!(c.shapes("orders"), [[2, 2, 6]; 2]);
+    assert!(!c.ok("broker config -k traceOn").contains("false"));
+    c.ok("broker config traceOn=false --name broker-b");
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use admin::{AdminError, GroupSnapshot, OffsetResetRow, OffsetResetTarget, is_system_group};
+use admin::{
+    AdminError, GroupSnapshot, OffsetResetRow, OffsetResetTarget, is_system_group, require_masters,
+};
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
@@ -242,6 +244,10 @@ pub(super) async fn reset(Path(group): Path<String>, change: ConsoleMutationRequ
         Ok(route) => route,
         Err(problem) => return problem.show(visit),
     };
+    if let Err(error) = require_masters(&route.broker_datas) {
+        return ConsolePageError::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string())
+            .show(visit);
+    }
     let admin = visit.cluster.admin();
     let mut results = Vec::new();
     for (broker, outcome) in admin
