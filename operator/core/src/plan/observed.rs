@@ -74,7 +74,7 @@ impl ObservedCluster {
 
     /// The number of pods that a StatefulSet currently asks for, or will ask for when its cluster
     /// wakes up.
-    pub(super) fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
+    fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
         hibernate::size(self.stateful_set(stateful_set)?)
     }
 
@@ -84,6 +84,16 @@ impl ObservedCluster {
             let pods = (self.pods.iter()).filter(|pod| names::is_pod_of(&pod.name, stateful_set));
             Some(pods.filter_map(|pod| names::ordinal_of(&pod.name)).max()? + 1)
         })
+    }
+
+    /// The size from which a StatefulSet goes towards `wanted`. One that is made again with fewer
+    /// replicas than it has pods would end them all at once.
+    pub(super) fn size_before(&self, stateful_set: &str, wanted: i32) -> Option<i32> {
+        let surplus = || {
+            self.running_size(stateful_set)
+                .filter(|size| *size > wanted)
+        };
+        self.replicas_of(stateful_set).or_else(surplus)
     }
 
     /// The claims of a StatefulSet that are not being deleted, with the names of their pods.

@@ -48,7 +48,7 @@ pub(super) fn plan_resize(
             );
             continue;
         }
-        let Some(live) = observed.replicas_of(&set) else {
+        let Some(live) = observed.size_before(&set, wanted) else {
             continue;
         };
         cluster.broker.staged.insert(group, live);
