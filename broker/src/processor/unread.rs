@@ -109,7 +109,7 @@ fn unread_of(broker: &BrokerState, group: &str, topic: &Topic) -> i64 {
         let read = offsets.query(group, name, queue_id);
         (max - read.unwrap_or(min).max(min)).max(0)
     };
-    queues(topic).map(of_queue).sum()
+    queues(broker, topic).map(of_queue).sum()
 }
 
 /// Topics with messages that nobody reads, without those that all former readers have read. In a
@@ -133,7 +133,7 @@ fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<Str
             let former = former.iter().filter(|group| !is_system_group(group));
             let left = former.map(|group| unread_of(broker, group, topic)).max();
             let left = left.filter(|_| !topic.is_compacted);
-            left.unwrap_or_else(|| queues(topic).map(count).sum())
+            left.unwrap_or_else(|| queues(broker, topic).map(count).sum())
         };
         if messages > 0 {
             unread.insert(name, messages);
@@ -142,11 +142,9 @@ fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<Str
     unread
 }
 
-fn queues(topic: &Topic) -> std::ops::Range<i32> {
-    0..topic
-        .config
-        .read_queue_nums
-        .max(topic.config.write_queue_nums)
+/// All stored queues, also those that a lower number of queues hides from consumers.
+fn queues(broker: &BrokerState, topic: &Topic) -> impl Iterator<Item = i32> {
+    broker.store.queues_of(topic.name()).into_iter()
 }
 
 fn range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {

@@ -62,6 +62,16 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
     let gone = [("clientID", "c"), ("consumerGroup", "G")];
     member.ok(code::UNREGISTER_CLIENT, &gone).await;
     assert_eq!(unread(&rig.admin).await["groups"], one("G", 1, false));
+
+    // Messages in queues that are hidden still count.
+    rig.admin.create_topic("nobody", 2).await;
+    rig.admin.produce("nobody", 1, "x", "").await;
+    for topic in ["T", "nobody"] {
+        rig.admin.create_topic(topic, 1).await;
+    }
+    let told = unread(&rig.admin).await;
+    assert_eq!(told["groups"], one("G", 1, false));
+    assert_eq!(told["topics"]["nobody"], 2);
     rig.stop().await;
 }
 
