@@ -46,7 +46,7 @@ impl GrpcError {
         Self::new(3, text)
     }
 
-    fn resource_exhausted(text: impl Into<String>) -> Self {
+    pub fn resource_exhausted(text: impl Into<String>) -> Self {
         Self::new(8, text)
     }
 

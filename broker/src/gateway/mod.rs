@@ -631,6 +631,11 @@ impl grpc::MessagingService for GrpcGateway {
         mut reports: GrpcRequestStream,
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
+        let memory = (self.broker.node.memory)
+            .reserve_for_poll(from.call.excess_bytes())
+            .ok_or_else(|| {
+                GrpcError::resource_exhausted("no memory for the headers of this call")
+            })?;
         let session = self.session(&from).map_err(refuse)?;
         let (commands, stream) = mpsc::channel(MAX_QUEUED_COMMANDS);
         // The next report is read when the client has taken the reply to this one.
@@ -657,6 +662,7 @@ impl grpc::MessagingService for GrpcGateway {
                 }
             }
             session.detach(&commands);
+            drop(memory);
         });
         Ok(futures::stream::select(replies, stream).boxed())
     }

@@ -43,6 +43,21 @@ async fn a_receive_that_waits_counts_with_its_request() {
     rig.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_telemetry_stream_counts_with_its_headers() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let pool = &rig.broker.state.node.memory.polls;
+    let client = GrpcTestClient {
+        signed: Some(("20260101T000000Z", "a".repeat(8_000))),
+        ..GrpcTestClient::connect(port, "client").await
+    };
+    let stream = client.start(producer("X")).await;
+    assert!(pool.used() > 4_000);
+    drop(stream);
+    eventually("all is freed", async || pool.used() == 0).await;
+    rig.stop().await;
+}
+
 async fn heartbeat(client: &GrpcTestClient, group: &str) -> i32 {
     let request = HeartbeatRequest {
         group: Some(Resource::named(group)),
