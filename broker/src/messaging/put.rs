@@ -23,7 +23,7 @@ use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::lite::{self, InvalidLiteTopicName};
 use protocol::message::{
-    batch_messages, find_property, push_property, remove_property, set_property, sys_flag,
+    batch_messages, find_property, property, push_property, remove_property, set_property, sys_flag,
 };
 use protocol::response_code;
 use protocol::send::SendHeader;
@@ -747,7 +747,8 @@ impl<'a> MessageAppender<'a> {
 
     /// Whether a message that is marked as part of a transaction is a half message. Clients before
     /// 4.6.1 keep the mark on messages that they send to a retry topic. A committed message that is
-    /// sent on keeps it, too, and begins a new transaction only if `sysFlag` says so.
+    /// sent on keeps it, too, and stock clients then set `sysFlag`. It begins a new transaction
+    /// only if its sender has also put its own group into `PGROUP`.
     #[cold]
     fn is_half_message(
         &self,
@@ -756,8 +757,11 @@ impl<'a> MessageAppender<'a> {
         properties: &[u8],
     ) -> Result<bool, RequestError> {
         let is_prepared = header.sys_flag & TRANSACTION_BITS == sys_flag::TRANSACTION_PREPARED;
+        let is_new = is_prepared
+            && find_property(properties, property::PGROUP)
+                == Some(header.producer_group.to_cow().as_bytes());
         if seen.transaction
-            && (header.reconsume_times > 0 || !is_prepared && was_half_message(properties))
+            && (header.reconsume_times > 0 || !is_new && was_half_message(properties))
         {
             return Ok(false);
         }

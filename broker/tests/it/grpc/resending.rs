@@ -127,7 +127,7 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
     }
 }
 
-/// Sends a message to the topic `next` in one of three ways. Returns why it was refused.
+/// Sends a message to the topic `next` in one of four ways. Returns why it was refused.
 async fn send_on(
     (admin, client): (&RecordingClient, &GrpcTestClient),
     way: &str,
@@ -136,6 +136,15 @@ async fn send_on(
     let text = text_of(properties);
     let request = match way {
         "single" => send_request("next", 0, 1, &text, b"x"),
+        // The Java and Go clients derive the flag from the property.
+        "flagged" => {
+            let flag = if properties.contains_key("TRAN_MSG") {
+                "4"
+            } else {
+                "0"
+            };
+            send_request("next", 0, 1, &text, b"x").with_ext("f", flag)
+        }
         "batch" => {
             let message = BatchMessage {
                 flag: 0,
@@ -203,7 +212,7 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
 
     let mut faults = Vec::new();
     for (kind, protocol, properties) in &received {
-        for way in ["single", "batch", "gRPC"] {
+        for way in ["single", "flagged", "batch", "gRPC"] {
             let mut fault = |what: &str| faults.push(format!("{kind}, {protocol}, {way}: {what}"));
             let offset = state.store.max_offset("next", 0);
             if let Err(refusal) = send_on((admin, &client), way, properties).await {
@@ -211,7 +220,8 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
                 continue;
             }
             // A single message with a level waits again, as with Apache's broker.
-            let waits = way == "single" && properties.get("DELAY").is_some_and(|l| l != "0");
+            let waits = matches!(way, "single" | "flagged")
+                && properties.get("DELAY").is_some_and(|l| l != "0");
             if !waits && state.store.max_offset("next", 0) == offset {
                 fault("not delivered");
                 continue;
@@ -233,6 +243,14 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
         }
     }
     assert!(faults.is_empty(), "{faults:#?}");
+
+    // A transaction producer begins a new transaction with a message that it has received.
+    let (.., committed) = received.iter().find(|one| one.0 == "committed").unwrap();
+    let mut own = committed.clone();
+    own.insert("PGROUP".to_owned(), "producers".to_owned());
+    let offset = state.store.max_offset("next", 0);
+    send_on((admin, &client), "flagged", &own).await.unwrap();
+    assert_eq!(state.store.max_offset("next", 0), offset);
 
     // A delay that would be ignored is refused.
     for name in ["DELAY", "TIMER_DELAY_SEC"] {
