@@ -134,6 +134,9 @@ impl HaService {
         if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
         }
+        if let Some(failover) = &self.failover {
+            failover.leave();
+        }
     }
 }
 

@@ -20,23 +20,23 @@ impl HaService {
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written();
         let election_limit = broker.node.settings.election_timeout.duration() * 3 / 2;
+        let mut slaves = broker.replicas.list().len();
         let done = async {
             let Some(failover) = &self.failover else {
-                while broker.node.is_master() && lacks_copy(broker, end).await {
+                while broker.node.is_master() && lacks_copy(broker, end, &mut slaves).await {
                     sleep(POLL_INTERVAL).await;
                 }
                 return;
             };
             failover.report_now();
-            let mut led_at = Instant::now();
+            let (mut led_at, mut is_copied) = (Instant::now(), false);
             loop {
                 let activity = failover.member().last_report().activity;
                 let must_stay = match activity {
                     MemberActivity::Leading => {
                         led_at = Instant::now();
-                        failover.could_lose(end)
-                            || lacks_copy(broker, end).await
-                            || failover.expects_successor()
+                        is_copied = is_copied || !lacks_copy(broker, end, &mut slaves).await;
+                        !is_copied || failover.could_lose(end) || failover.expects_successor()
                     }
                     // The slaves have everything. It stays to forward requests to the next master.
                     MemberActivity::Resigned => led_at.elapsed() < election_limit,
@@ -75,14 +75,16 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
     slaves.iter().any(|s| s.acked.load(Ordering::Acquire) < end)
 }
 
-/// Whether a slave is behind, or the name servers list one that is not connected.
-async fn lacks_copy(broker: &BrokerState, end: u64) -> bool {
+/// Whether a slave is behind, or runs and is not connected. `slaves` is the number of those that
+/// run; it stays as it is while no name server answers.
+async fn lacks_copy(broker: &BrokerState, end: u64, slaves: &mut usize) -> bool {
     if is_slave_behind(broker, end) {
         return true;
     }
-    if broker.node.registrar.state().registered() == 0 {
-        return false;
+    if broker.node.registrar.state().registered() > 0
+        && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
+    {
+        *slaves = running.len();
     }
-    let running = registered_slaves(broker, broker.node.name_server_client()).await;
-    running.is_some_and(|running| running.len() > broker.replicas.list().len())
+    *slaves > broker.replicas.list().len() || is_slave_behind(broker, end)
 }

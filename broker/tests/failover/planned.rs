@@ -177,7 +177,35 @@ async fn without_the_controller_a_master_that_stops_waits_for_its_in_sync_slave(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_caught_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
+    let master = group.settled().await;
+    let slave = 1 - master;
+    group.stop_name_server().await;
+    group.members[slave].signal(Signal::TERM);
+    eventually("it ends", async || group.members[slave].has_ended()).await;
+    group.members[master].kill();
+    group.members[slave].start();
+    let report = eventually("its first report", async || {
+        Some(group.status(slave).await.report).filter(|report| report.sequence > 0)
+    })
+    .await;
+    assert!(!report.is_trusted);
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_with_a_fixed_role_that_stops_waits_for_its_slave() {
+    stop_master_with_fixed_role(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_name_server_a_master_with_a_fixed_role_waits_for_its_slave() {
+    stop_master_with_fixed_role(false).await;
+}
+
+async fn stop_master_with_fixed_role(has_name_server: bool) {
     let dir = tempfile::tempdir().unwrap();
     let roles = [
         "enableControllerMode=false\nbrokerId=0\n",
@@ -195,6 +223,9 @@ async fn a_master_with_a_fixed_role_that_stops_waits_for_its_slave() {
     })
     .await;
     let acknowledged = pair.outrun_slave(0).await;
+    if !has_name_server {
+        pair.group.stop_name_server().await;
+    }
     pair.group.members[0].signal(Signal::TERM);
     pair.assert_stays(0).await;
     pair.assert_refuses_sends(0).await;

@@ -177,6 +177,22 @@ impl Failover {
         self.save().await
     }
 
+    /// When replication has ended for good. An asynchronous master goes on acknowledging messages,
+    /// and without the controller it cannot take this slave out of the in-sync set. So the slave
+    /// must catch up again before it is elected. Blocks.
+    pub(super) fn leave(&self) {
+        let is_following = self.member().last_report().activity == MemberActivity::Following;
+        if !is_following || is_synchronous(&self.broker.node.config()) {
+            return;
+        }
+        self.member().distrust();
+        let mut files = self.files.lock();
+        let content = MemberFileContent::of(&self.member());
+        if let Err(error) = files.save(&content) {
+            tracing::warn!(%error, "cannot save the state of this member");
+        }
+    }
+
     /// Keeps a copy of a part of the log that is about to be cut off, if the disk has room.
     pub(super) async fn keep_truncated(&self, range: Range<u64>) {
         let epoch = self.member().last_report().seen_epoch;
