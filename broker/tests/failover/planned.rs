@@ -182,6 +182,9 @@ async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_
     let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
     let master = group.settled().await;
     let slave = 1 - master;
+    // An empty log is never trusted. The new topic waits for the slave.
+    let sent = group.client(master).send(message("first")).await;
+    assert!(sent.is_success());
     group.stop_name_server().await;
     group.members[slave].signal(Signal::TERM);
     eventually("it ends", async || group.members[slave].has_ended()).await;

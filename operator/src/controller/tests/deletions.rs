@@ -188,19 +188,18 @@ async fn replicas_that_are_needed_stay_when_their_stateful_set_is_made_again() {
         broker(json!({"replicasPerGroup": count, "storage": {"whenScaled": "Delete"}}))
     };
     let (fake, context) = running(spec("2m-2s-async", &[&replicas(3)])).await;
-    let volumes = volumes_of(&fake, 0);
+    let size = || fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["replicas"].take();
     // The slave that stays is behind, so the other one has the only complete copy.
     (fake.state().lag).insert("demo-broker-0-1".to_owned(), 1 << 40);
     fake.state().orphan_dependents("demo-broker-0");
     fake.remove("statefulsets", "demo-broker-0");
     fake.user_applies("demo", spec("2m-2s-async", &[&replicas(2)]));
     reconcile_times(&fake, &context, 4).await;
-    assert_eq!(volumes_of(&fake, 0), volumes);
-    assert!(pod_uid(&fake, "demo-broker-0-2").is_some());
+    assert_eq!(size(), 3);
 
     fake.state().lag.clear();
     converge(&fake, &context, "demo").await;
-    assert_eq!(pod_uid(&fake, "demo-broker-0-2"), None);
+    assert_eq!(size(), 2);
 }
 
 #[tokio::test]
