@@ -78,6 +78,8 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
 /// Whether a slave is behind, or runs and is not connected. `slaves` is the number of those that
 /// run; it stays as it is while no name server answers.
 async fn lacks_copy(broker: &BrokerState, end: u64, slaves: &mut usize) -> bool {
+    // A slave that has everything may stop while the name servers are asked.
+    let copies = broker.replicas.list().len();
     if is_slave_behind(broker, end) {
         return true;
     }
@@ -86,5 +88,5 @@ async fn lacks_copy(broker: &BrokerState, end: u64, slaves: &mut usize) -> bool 
     {
         *slaves = running.len();
     }
-    *slaves > broker.replicas.list().len() || is_slave_behind(broker, end)
+    *slaves > copies
 }

@@ -748,7 +748,7 @@ impl<'a> MessageAppender<'a> {
     /// Whether a message that is marked as part of a transaction is a half message. Clients before
     /// 4.6.1 keep the mark on messages that they send to a retry topic. A committed message that is
     /// sent on keeps it, too, and stock clients then set `sysFlag`. It begins a new transaction
-    /// only if its sender has also put its own group into `PGROUP`.
+    /// only if `PGROUP` does not name the group of another producer.
     #[cold]
     fn is_half_message(
         &self,
@@ -759,7 +759,7 @@ impl<'a> MessageAppender<'a> {
         let is_prepared = header.sys_flag & TRANSACTION_BITS == sys_flag::TRANSACTION_PREPARED;
         let is_new = is_prepared
             && find_property(properties, property::PGROUP)
-                == Some(header.producer_group.to_cow().as_bytes());
+                .is_none_or(|group| group == header.producer_group.to_cow().as_bytes());
         if seen.transaction
             && (header.reconsume_times > 0 || !is_new && was_half_message(properties))
         {

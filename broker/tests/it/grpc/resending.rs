@@ -250,6 +250,8 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
     own.insert("PGROUP".to_owned(), "producers".to_owned());
     let offset = state.store.max_offset("next", 0);
     send_on((admin, &client), "flagged", &own).await.unwrap();
+    own.remove("PGROUP");
+    send_on((admin, &client), "flagged", &own).await.unwrap();
     assert_eq!(state.store.max_offset("next", 0), offset);
 
     // A delay that would be ignored is refused.
