@@ -95,12 +95,14 @@ fn client(broker: &Broker) -> RecordingClient {
 }
 
 /// The bodies of all messages in "T", sorted.
-fn bodies(brokers: &[&Broker]) -> Vec<String> {
+async fn bodies(brokers: &[&Broker]) -> Vec<String> {
     let mut all = Vec::new();
     for broker in brokers {
         let store = &broker.state.store;
         for (position, ..) in store.query_consume_queue("T", 0, 0, 1_000) {
-            let bytes = store.record_at(position.unsigned_abs()).unwrap();
+            // A record enters its queue a moment before it is visible.
+            let record = async || store.record_at(position.unsigned_abs());
+            let bytes = eventually("the record is visible", record).await;
             let record = MessageRecordView::parse(&bytes).unwrap();
             all.push(String::from_utf8(record.body.to_vec()).unwrap());
         }
@@ -220,7 +222,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
         other.state.store.max_offset("T", 0) >= 7
     })
     .await;
-    assert_eq!(bodies(&[&other]), sent);
+    assert_eq!(bodies(&[&other]).await, sent);
     assert_eq!(slave.state.store.written(), log, "a slave never writes");
 
     // Consumers read the rest of the queue from the slave.
@@ -246,8 +248,8 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     for kind in ["late level", "late timer"] {
         late.extend((0..3).map(|n| format!("{kind} {n}")));
     }
-    assert_eq!(bodies(&[&master]), late);
-    assert_eq!(bodies(&[&other]), sent);
+    assert_eq!(bodies(&[&master]).await, late);
+    assert_eq!(bodies(&[&other]).await, sent);
     cluster.copied(&master, &slave).await;
     same_log(&master, &slave);
     for broker in [slave, master, other] {
@@ -340,7 +342,7 @@ async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_deli
         master.state.store.max_offset("T", 0) > 0
     })
     .await;
-    assert_eq!(bodies(&[&master]), ["left"]);
+    assert_eq!(bodies(&[&master]).await, ["left"]);
     for broker in [slave, master] {
         broker.shutdown().await;
     }
