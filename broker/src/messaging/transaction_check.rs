@@ -231,8 +231,8 @@ impl TransactionCheckService {
             .into_iter()
             .flat_map(|range| reading.finish_escaped(range))
             .collect();
-        let is_read = !self.is_stopped() && half_messages.replace(reading, era);
-        if is_read && self.state.state_log.is_writer() {
+        // A table that must be read again is not published: it would wake the waiting decisions.
+        if !self.is_stopped() && self.state.state_log.is_writer() {
             match self.log_escaped(&escaped) {
                 Ok(()) if escaped.is_empty() => half_messages.forget_escaped(),
                 Ok(()) => {
@@ -246,6 +246,7 @@ impl TransactionCheckService {
                 }
             }
         }
+        let is_read = !self.is_stopped() && half_messages.replace(reading, era);
         if is_read {
             let open = half_messages.count(half_end);
             tracing::debug!(open, from = begin.half, "read the half messages");
