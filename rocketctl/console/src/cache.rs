@@ -402,10 +402,15 @@ impl ConsoleClusterCache {
     }
 
     pub(crate) fn reader(self: &Arc<Self>) -> AdminResponseCacheReader {
+        self.reader_within(PAGE_WAIT)
+    }
+
+    /// A reader that waits this long for all its responses together.
+    pub(crate) fn reader_within(self: &Arc<Self>, wait: Duration) -> AdminResponseCacheReader {
         AdminResponseCacheReader {
             servers: self.servers.clone(),
             cluster: self.clone(),
-            until: tokio::time::Instant::now() + PAGE_WAIT,
+            until: tokio::time::Instant::now() + wait,
         }
     }
 

@@ -134,7 +134,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: ConsoleMutationReq
         return problem.show(&change.visit);
     }
     let for_all = change.get("target") == "topic";
-    let cache = change.visit.cluster.reader();
+    let cache = change.reader();
     // One after the other, so that they keep their order. The page has the newest first.
     let place = |text: &str| {
         let (queue, offset) = text.rsplit_once('/').unwrap_or_default();

@@ -235,7 +235,7 @@ pub(super) async fn reset(Path(group): Path<String>, change: ConsoleMutationRequ
     let Some(place) = reset_target(change.get("to"), visit.locale()) else {
         return ConsolePageError::no_time().show(visit);
     };
-    let cache = visit.cluster.reader();
+    let cache = change.reader();
     let route = match check_name(&group) {
         Ok(()) => route(&cache, topic).await,
         Err(problem) => Err(problem),

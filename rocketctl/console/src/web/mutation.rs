@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::AdminClient;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderName, ORIGIN};
@@ -12,6 +13,7 @@ use serde::Serialize;
 
 use super::ConsoleAppState;
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
+use crate::cache::AdminResponseCacheReader;
 
 /// Time in which a form must arrive, after its headers.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -112,6 +114,11 @@ impl CsrfVerifiedForm {
 }
 
 impl ConsoleMutationRequest {
+    /// Waits for the servers longer than a page does, because no refresh repeats a change.
+    pub(super) fn reader(&self) -> AdminResponseCacheReader {
+        self.visit.cluster.reader_within(AdminClient::TIMEOUT)
+    }
+
     /// A field; blank if it is missing.
     pub(super) fn get(&self, name: &str) -> &str {
         self.form.exact(name).trim()

@@ -231,7 +231,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequ
         return ConsolePageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.visit);
     }
-    let (cache, admin) = (change.visit.cluster.reader(), change.visit.cluster.admin());
+    let (cache, admin) = (change.reader(), change.visit.cluster.admin());
     let masters = match cache.masters().await {
         Ok(masters) => masters,
         Err(why) => return ConsolePageError::offline(&why).show(&change.visit),
@@ -317,7 +317,7 @@ pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
     if let Err(problem) = check_name(name) {
         return problem.show(&change.visit);
     }
-    let masters = match change.visit.cluster.reader().masters().await {
+    let masters = match change.reader().masters().await {
         Ok(masters) => BTreeMap::from_iter(masters),
         Err(why) => return ConsolePageError::offline(&why).show(&change.visit),
     };
@@ -334,7 +334,7 @@ pub(super) async fn create(change: ConsoleMutationRequest) -> Response {
 }
 
 pub(super) async fn change(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
-    let masters = match route(&change.visit.cluster.reader(), &name).await {
+    let masters = match route(&change.reader(), &name).await {
         Ok(route) => route_brokers(&route),
         Err(problem) => return problem.show(&change.visit),
     };
@@ -353,7 +353,7 @@ pub(super) async fn change(Path(name): Path<String>, change: ConsoleMutationRequ
 }
 
 pub(super) async fn send(Path(name): Path<String>, change: ConsoleMutationRequest) -> Response {
-    let cache = change.visit.cluster.reader();
+    let cache = change.reader();
     let route = match route(&cache, &name).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&change.visit),
