@@ -442,19 +442,20 @@ impl NamesrvRegistrationWorker {
             return;
         }
         self.was_master = false;
+        let limit = broker.node.settings.election_timeout.duration();
         let mut waits = JoinSet::new();
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
             let (client, address) = (self.client.clone(), address.to_string());
             let (name, own) = (broker.node.name().to_owned(), broker.node.address());
             waits.spawn(async move {
-                while master_at(&client, &address, &name).await.as_ref() == Some(&own) {
+                while master_at(&client, &address, &name, limit).await.as_ref() == Some(&own) {
                     tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
                 }
             });
         }
         let mut roles = broker.node.role.subscribe();
         tokio::select! {
-            _ = tokio::time::timeout(broker.node.settings.election_timeout.duration(), waits.join_all()) => {}
+            _ = tokio::time::timeout(limit, waits.join_all()) => {}
             _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
         }
     }
@@ -1082,9 +1083,14 @@ async fn call(
 }
 
 /// The master of a broker group according to one name server.
-async fn master_at(client: &RemotingClient, name_server: &str, group: &str) -> Option<String> {
+async fn master_at(
+    client: &RemotingClient,
+    name_server: &str,
+    group: &str,
+    timeout: Duration,
+) -> Option<String> {
     let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
-    let response = call(client, name_server, request, UNREGISTER_TIMEOUT).await;
+    let response = call(client, name_server, request, timeout).await;
     let mut info: ClusterInfo = json::from_slice(&response.ok()?.body).ok()?;
     let group = info.broker_addr_table.get_mut(group)?;
     group.broker_addrs.remove(&MASTER_ID)
