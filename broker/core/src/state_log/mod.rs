@@ -312,9 +312,11 @@ impl StateLog {
     /// it calls this all the time, so the lease expires only while the process is frozen. Returns
     /// false if it has expired. Does not block.
     pub fn renew_lease(&self, time: Option<Duration>) -> bool {
+        // Read first, so that a freeze after the check does not become part of the new lease.
+        let now = self.clock.monotonic();
         let is_valid = !self.has_lease_expired();
         if is_valid {
-            let until = time.map_or(NO_LEASE, |time| millis(self.clock.monotonic() + time));
+            let until = time.map_or(NO_LEASE, |time| millis(now + time));
             self.lease_until_ms.store(until, Ordering::Release);
         }
         is_valid
