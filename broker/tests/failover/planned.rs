@@ -10,7 +10,7 @@ use harness::proxy::FaultProxy;
 use protocol::response_code;
 use rustix::process::Signal;
 
-use crate::common::load::{AcknowledgedMessages, check, message, place, read_all};
+use crate::common::load::{AcknowledgedMessages, TOPIC, check, message, place, read_all};
 use crate::group::{ASYNC, FailoverGroup, GROUP};
 
 /// Long enough that a change begins while the slave is in sync, and short enough that the slave
@@ -19,6 +19,14 @@ const ELECTION_TIMEOUT: &str = "electionTimeoutMs=4000\n";
 /// Least time for which a test watches a master that must not end; several times its
 /// `shutdownDrainMs`.
 const WATCH_TIME: Duration = Duration::from_millis(1_500);
+
+async fn until_has_topic(group: &FailoverGroup, at: usize) {
+    eventually("the member has the topic", async || {
+        let topic = group.admin.topic_config(&group.members[at].address, TOPIC);
+        topic.await.unwrap().is_some()
+    })
+    .await;
+}
 
 /// Two members that reach each other through proxies.
 struct ProxiedPair {
@@ -65,7 +73,7 @@ impl ProxiedPair {
             let response = client.send(message(&body)).await;
             acknowledged.insert(body, place(&response).expect("an acknowledgement"));
             if number == 0 {
-                // The new topic has waited for the slave.
+                until_has_topic(&self.group, 1 - master).await;
                 self.replication[master].partition();
             }
         }
@@ -165,12 +173,18 @@ async fn without_the_controller_a_master_that_stops_waits_for_its_in_sync_slave(
     let master = pair.group.settled().await;
     pair.outrun_slave(master).await;
     pair.group.stop_name_server().await;
+    let end = pair
+        .group
+        .admin
+        .ha_status(&pair.group.members[master].address)
+        .await
+        .unwrap()
+        .master_commit_log_max_offset;
     pair.group.members[master].signal(Signal::TERM);
-    let end = pair.group.status(master).await.report.end;
     pair.assert_stays(master).await;
     pair.heal(master).await;
     eventually("the slave's log", async || {
-        pair.group.status(1 - master).await.report.end >= end
+        pair.group.status(1 - master).await.report.end >= end.unsigned_abs()
     })
     .await;
     pair.group.end().await;
@@ -182,9 +196,10 @@ async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_
     let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
     let master = group.settled().await;
     let slave = 1 - master;
-    // An empty log is never trusted. The new topic waits for the slave.
+    // An empty log is never trusted.
     let sent = group.client(master).send(message("first")).await;
     assert!(sent.is_success());
+    until_has_topic(&group, slave).await;
     group.stop_name_server().await;
     group.members[slave].signal(Signal::TERM);
     eventually("it ends", async || group.members[slave].has_ended()).await;

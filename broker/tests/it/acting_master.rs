@@ -87,6 +87,7 @@ impl ActingMasterCluster {
             slave.state.copies.last_sync_ms() > copied && slave.state.copies.is_master_reachable()
         })
         .await;
+        eventually("the slave has the rest", async || level(master, slave)).await;
     }
 }
 
@@ -183,8 +184,8 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     let other = cluster.start("b", 0, ask_at_once).await;
     let to_master = client(&master);
     for n in 0..3 {
-        // Due after 10 s, 2 h, 1 min and 5 h.
-        send(&to_master, "DELAY\u{1}3\u{2}", &format!("level {n}")).await;
+        // Due after 1 min, 2 h, 1 min and 5 h.
+        send(&to_master, "DELAY\u{1}5\u{2}", &format!("level {n}")).await;
         send(&to_master, "DELAY\u{1}18\u{2}", &format!("late level {n}")).await;
         for (at, body) in [(60_000, "timer"), (5 * HOUR_MS, "late timer")] {
             let at = cluster.clock.now_ms() + at;

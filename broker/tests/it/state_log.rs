@@ -105,7 +105,7 @@ async fn delayed_messages_are_delivered_once_although_only_the_log_survives() {
     let state = &second.broker.state;
     eventually("nothing waits", async || {
         let by_level: i64 = state.schedule.waiting().iter().map(|l| l.messages).sum();
-        by_level == 0 && state.timers.undelivered() == Some(0)
+        by_level == 0 && state.timers.undelivered() == Some(0) && end(&second.broker) >= 4
     })
     .await;
     assert_eq!(end(&second.broker), 4);
@@ -241,7 +241,15 @@ async fn clients_can_neither_read_nor_change_the_state_topic() {
         TestBroker::start_with(|c| c.validate_system_topic_when_update_topic = false).await;
     consume(&broker.admin, 1).await;
     broker.broker.state.state_log.flush().unwrap();
-    let records = broker.broker.state.state_log.end_offset();
+    let appended = || {
+        broker
+            .broker
+            .state
+            .store
+            .cached_end_offset(STATE_TOPIC, 0)
+            .unwrap()
+    };
+    let records = appended();
     let pulled = broker.admin.pull("G", STATE_TOPIC, 0, 0).await;
     assert_eq!(pulled.code, response_code::TOPIC_NOT_EXIST);
     let send = harness::send_request(STATE_TOPIC, 0, 1, "", b"m");
@@ -254,7 +262,7 @@ async fn clients_can_neither_read_nor_change_the_state_topic() {
         assert_ne!(response.code, response_code::SUCCESS);
     }
     broker.admin.ok(code::CLEAN_UNUSED_TOPIC, &[]).await;
-    assert_eq!(broker.broker.state.state_log.end_offset(), records);
+    assert_eq!(appended(), records);
     broker.stop().await;
 }
 

@@ -49,7 +49,9 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
     eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
     eventually("the slave follows", async || {
-        has_slave(&master) && slave.state.link.status().connected
+        has_slave(&master)
+            && slave.state.link.status().connected
+            && slave.state.node.registrar.state().registered() == 1
     })
     .await;
     (master, slave)
@@ -72,10 +74,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     let master = spawn_broker(config.clone()).await;
     eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
-    eventually("the slave follows", async || {
-        !master.state.replicas.list().is_empty()
-    })
-    .await;
+    eventually("the slave follows", async || has_slave(&master)).await;
     for n in 0..50 {
         let body = format!("lost {n} {}", "x".repeat(3_000));
         TestClient::of(&master).sent(&body, SUCCESS).await;
@@ -92,11 +91,9 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     let client = TestClient::of(&master);
     assert_eq!(client.bodies(0).await.len(), 100);
     points_at(&slave, &master);
-    eventually("the slave follows", async || {
-        !master.state.replicas.list().is_empty()
-    })
-    .await;
+    eventually("the slave follows", async || has_slave(&master)).await;
     client.sent("and on it goes", SUCCESS).await;
+    eventually("the slave has it", async || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
     assert_eq!(slave.state.link.status().cut, 0);
@@ -223,10 +220,7 @@ async fn a_new_group_has_nothing_to_ask_for() {
     let master = spawn_broker(config).await;
     eventually("the master serves", async || master.ready().is_ok()).await;
     points_at(&slave, &master);
-    eventually("the slave follows", async || {
-        !master.state.replicas.list().is_empty()
-    })
-    .await;
+    eventually("the slave follows", async || has_slave(&master)).await;
     TestClient::of(&master).sent("x", SUCCESS).await;
     slave.shutdown().await;
     master.shutdown().await;

@@ -126,10 +126,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
         };
         let slave = start_broker(config).await;
         points_at(&slave, &master);
-        eventually("the slave follows", async || {
-            !master.state.replicas.list().is_empty()
-        })
-        .await;
+        eventually("the slave follows", async || has_slave(&master)).await;
         let client = TestClient::of(&master);
         for n in 0..100 {
             client.sent(&format!("{n}"), SUCCESS).await;
@@ -140,10 +137,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
             }
         }
         slave.shutdown().await;
-        eventually("the slave is gone", async || {
-            master.state.replicas.list().is_empty()
-        })
-        .await;
+        eventually("the slave is gone", async || !has_slave(&master)).await;
         client.sent("alone again", SLAVE_NOT_AVAILABLE).await;
         master.shutdown().await;
     }
@@ -153,7 +147,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
 async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
-        c.slave_timeout = 300;
+        c.slave_timeout = harness::LONG_ELECTION_TIMEOUT_MS;
         c.ha_max_gap_not_in_sync = 10_000;
     })
     .await;
@@ -161,6 +155,7 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     eventually("the slave counts", async || has_slave(&master)).await;
     let client = TestClient::of(&master);
     client.sent("replicated", SUCCESS).await;
+    master.state.update_config(|c| c.slave_timeout = 300);
     slave.falls_silent();
     let begun = Instant::now();
     client.sent("waited for", FLUSH_SLAVE_TIMEOUT).await;
@@ -258,10 +253,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     let master = sync_master(dir.path(), |_| {}).await;
     let slave = start_broker(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
-    eventually("the slave follows", async || {
-        !master.state.replicas.list().is_empty()
-    })
-    .await;
+    eventually("the slave follows", async || has_slave(&master)).await;
     TestClient::of(&master).sent("x", SUCCESS).await;
     let admin = harness::admin_client("");
     let status = admin
@@ -277,7 +269,8 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     assert_eq!(connection.slave_ack_offset, end);
     assert_eq!(connection.transfer_from_where, end);
     eventually("the link told what came", async || {
-        slave.state.link.status().received > 0
+        let link = slave.state.link.status();
+        link.received > 0 && link.last_write_ms > 0 && level(&master, &slave)
     })
     .await;
     let status = admin
