@@ -899,6 +899,8 @@ fn failover_is_turned_on_promotes_a_slave_and_is_turned_off() {
     up("");
     assert_eq!(settled_master(&f), "demo-broker-0-0");
     assert_eq!(f.pods().len(), 4, "the third name server is gone");
+    let logs = f.ok(&["logs", "--tail", "10000"]);
+    assert!(!logs.contains("shutdownGracePeriodMs has passed"), "{logs}");
     send("fixed again");
     assert_eq!(BTreeSet::from_iter(f.bodies("orders")), sent);
 }

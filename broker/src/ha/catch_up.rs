@@ -3,7 +3,7 @@
 //! slave meanwhile. Until then it is not master and not registered. A master that was frozen for so
 //! long that a slave may have acted for it does the same.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -288,11 +288,11 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
     broker.node.role.set(role);
 }
 
-/// The addresses for clients of the slaves that any name server lists; `None` if none answers.
+/// The slaves that any name server lists: broker ids by address for clients. `None` if none answers.
 pub(super) async fn registered_slaves(
     broker: &BrokerState,
     client: RemotingClient,
-) -> Option<BTreeSet<String>> {
+) -> Option<BTreeMap<String, i64>> {
     let config = broker.node.config();
     let admin = AdminClient::new(client, config.namesrv_addr.clone()).with_timeout(NAMESRV_TIMEOUT);
     let name_servers = admin.name_server_addresses().await.ok()?;
@@ -301,14 +301,14 @@ pub(super) async fn registered_slaves(
     for name_server in &name_servers {
         calls.push(admin.cluster_info_of(name_server));
     }
-    let mut slaves: Option<BTreeSet<String>> = None;
+    let mut slaves: Option<BTreeMap<String, i64>> = None;
     for cluster in join_all(calls).await.into_iter().flatten() {
         let group = cluster.broker_addr_table.get(&config.broker_name);
         let members = group.into_iter().flat_map(|group| &group.broker_addrs);
         let others = members.filter(|(id, address)| **id > 0 && **address != broker.node.address());
         slaves
             .get_or_insert_default()
-            .extend(others.map(|(_, address)| address.clone()));
+            .extend(others.map(|(id, address)| (address.clone(), *id)));
     }
     slaves
 }
@@ -322,7 +322,7 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
     (round.told, round.slaves) = (true, slaves.len());
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
     let mut asked = JoinSet::new();
-    for address in slaves {
+    for address in slaves.into_keys() {
         // Name servers return addresses for clients, which may be unreachable from here.
         let for_brokers = node.broker.replicas.address_for_brokers(&address);
         let address = for_brokers.unwrap_or(address);

@@ -86,7 +86,18 @@ async fn lacks_copy(broker: &BrokerState, end: u64, slaves: &mut usize) -> bool 
     if broker.node.registrar.state().registered() > 0
         && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
     {
-        *slaves = running.len();
+        let may_follow = |(address, id): &(&String, &i64)| may_follow(broker, address, **id);
+        *slaves = running.iter().filter(may_follow).count();
     }
     *slaves > copies
+}
+
+/// An elected master serves only the members of its group. While failover is turned off, its slaves
+/// already have fixed roles, and other ids.
+fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
+    broker.election.get().is_none_or(|election| {
+        let member = election.member();
+        let known = (member.state()).and_then(|state| state.members.get(&id.unsigned_abs()));
+        known.is_some_and(|addresses| addresses.for_clients == address)
+    })
 }
