@@ -298,10 +298,18 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
     slave.shutdown().await;
 }
 
+/// For a slave that never reports its copy.
+fn master_without_grace_period(dir: &std::path::Path) -> BrokerConfig {
+    BrokerConfig {
+        shutdown_grace_period_ms: 0,
+        ..master(dir, "ASYNC_MASTER")
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master_without_grace_period(dir.path())).await;
     let client = TestClient::of(&master);
     while master.state.store.written() < 3 * SEGMENT as u64 {
         client.sent(&"x".repeat(4_000), 0).await;
@@ -357,7 +365,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         ha_transfer_batch_size: 10_000,
-        ..master(dir.path(), "ASYNC_MASTER")
+        ..master_without_grace_period(dir.path())
     };
     let master = start_broker(config).await;
     let client = TestClient::of(&master);
