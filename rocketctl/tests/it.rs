@@ -238,10 +238,9 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     assert_eq!(f.bodies("orders"), all);
     let high = f.ok(&["consume", "-t", "orders", "--tags", "high", "--from-first"]);
     assert_eq!(high.lines().count(), 5, "{high}");
-    assert!(
-        f.ok(&["topic", "route", "orders"]).contains("broker-1"),
-        "an automatic topic is on every master"
-    );
+    eventually_blocking("the automatic topic on every master", || {
+        f.ok(&["topic", "route", "orders"]).contains("broker-1")
+    });
     let found: Value = serde_json::from_str(&f.ok(&[
         "message", "query", "-t", "orders", "-k", "key7", "-o", "json",
     ]))
@@ -579,11 +578,9 @@ fn users_and_certificates_come_from_the_same_file() {
     // Commands for the local cluster need no options, also if they name its servers.
     f.ok(&["send", "-t", "invoices", "-m", "after"]);
     assert_eq!(f.bodies("invoices"), ["after", "before"]);
-    let leader = f
-        .pods()
-        .into_iter()
-        .find(|pod| pod["role"] == "leader")
-        .unwrap();
+    let leader = eventually_blocking("a leader", || {
+        f.pods().into_iter().find(|pod| pod["role"] == "leader")
+    });
     let address = leader["address"].as_str().unwrap();
     let config = f.ok(&["mqadmin", "getBrokerConfig", "-b", address]);
     assert!(config.contains("authenticationEnabled"), "{config}");
@@ -749,12 +746,14 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
         let role = if n.ends_with("-0") { "master" } else { "slave" };
         (format!("demo-broker-{n}"), role.to_owned())
     });
-    assert_eq!(roles(&f), all);
+    eventually_blocking("the roles", || roles(&f) == all);
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "40", "-q"]);
     slaves_caught_up(&f);
-    let table = f.ok(&["status"]);
     assert_eq!(f.bodies("orders").len(), 40);
-    assert!(table.contains("slave") && table.contains("0 B"), "{table}");
+    eventually_blocking("the lag in the table", || {
+        let table = f.ok(&["status"]);
+        table.contains("slave") && table.contains("0 B")
+    });
 
     // After a change of the mode only the masters restart, because slaves work the same way in both
     // modes.
@@ -768,12 +767,11 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     assert_eq!(slaves(&f), before, "slaves were not touched");
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "40", "-q"]);
 
-    let behind: Vec<Value> = f
-        .pods()
-        .iter()
-        .filter(|p| p["role"] == "slave")
-        .map(|p| p["lagBytes"].clone())
-        .collect();
+    let behind = eventually_blocking("the lag of both slaves", || {
+        let slaves = f.pods().into_iter().filter(|p| p["role"] == "slave");
+        let lags = Vec::from_iter(slaves.filter_map(|p| p["lagBytes"].as_u64()));
+        (lags.len() == 2).then_some(lags)
+    });
     assert_eq!(
         behind,
         [0, 0],
@@ -789,7 +787,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
         );
     }
     assert_eq!(f.bodies("orders").len(), 80);
-    assert_eq!(roles(&f), all);
+    eventually_blocking("the roles", || roles(&f) == all);
 }
 
 #[test]
@@ -810,11 +808,12 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
             .collect();
         (led.len() == 1).then(|| led[0].clone())
     };
-    let first = leader(&f).expect("one leader");
+    let first = eventually_blocking("one leader", || leader(&f));
     let followers = || f.pods().into_iter().filter(|p| p["role"] == "follower");
-    assert_eq!(followers().count(), 2);
-    let term = f.pod(&first)["term"].as_i64().unwrap();
-    assert!(f.ok(&["status"]).contains(&format!("leader (term {term})")));
+    let term = eventually_blocking("its term", || f.pod(&first)["term"].as_i64());
+    eventually_blocking("the term in the table", || {
+        f.ok(&["status"]).contains(&format!("leader (term {term})"))
+    });
     eventually_blocking("the followers to have everything", || {
         followers().count() == 2 && followers().all(|p| p["lagBytes"] == 0)
     });

@@ -141,6 +141,7 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: DiskFaults) {
     cluster.leader(|s| s.self_id != "n0").await;
     load.acknowledged(100).await;
     if leads {
+        eventually("it steps down", async || !sick.state.node.is_master()).await;
         let began = Instant::now();
         eventually("the time for offers is over", async || {
             for at in 1..3 {

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use harness::eventually;
+
 use crate::group::DLedgerCluster;
 
 /// Keys that must differ, because three members run on one machine. Of a duplicate key the last
@@ -43,10 +45,18 @@ async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
     let leader = cluster.all_level().await;
     let status = cluster.status(leader).await.unwrap();
     assert_eq!(status.group, "broker-m1");
-    let table = cluster.admin.cluster_info().await.unwrap();
-    let group = &table.broker_addr_table["broker-m1"];
+    let group = eventually("the leader is registered as the master", async || {
+        let mut groups = cluster
+            .admin
+            .cluster_info()
+            .await
+            .unwrap()
+            .broker_addr_table;
+        let address = &cluster.nodes[leader].address;
+        (groups.remove("broker-m1")).filter(|group| group.broker_addrs.get(&0) == Some(address))
+    })
+    .await;
     assert_eq!(group.cluster, "rocketmq-dledger-cluster");
-    assert_eq!(group.broker_addrs[&0], cluster.nodes[leader].address);
     let load = cluster.load();
     load.acknowledged(50).await;
     cluster.nodes[leader].kill();

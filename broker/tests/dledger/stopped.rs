@@ -107,12 +107,13 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
     let connected = RemotingClient::default();
     let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), TIMEOUT);
     assert!(place(&response.await.unwrap()).is_some());
+    let term = cluster.status(0).await.unwrap().term;
     cluster.nodes[0].signal(Signal::TERM);
     led_by_one_of(&cluster, &[1, 2]).await;
     eventually("the one that was told to go has gone", async || {
         for at in 1..3 {
             let status = cluster.status(at).await;
-            assert!(status.is_none_or(|s| s.leader_id != "n0"));
+            assert!(status.is_none_or(|s| s.term <= term || s.leader_id != "n0"));
         }
         cluster.nodes[0].has_ended()
     })

@@ -107,6 +107,18 @@ impl ProxiedPair {
         }
     }
 
+    /// Sends until the master has handled its SIGTERM, and records what it acknowledged before.
+    async fn until_refuses_sends(&self, master: usize, acknowledged: &mut AcknowledgedMessages) {
+        let client = self.group.client(master);
+        eventually("it refuses sends", async || {
+            let body = acknowledged.len().to_string();
+            let response = client.send(message(&body)).await;
+            acknowledged.extend(place(&response).map(|place| (body, place)));
+            response.code == response_code::NO_PERMISSION
+        })
+        .await;
+    }
+
     async fn assert_refuses_sends(&self, master: usize) {
         let refused = self.group.client(master).send(message("late")).await;
         assert_eq!(refused.code, response_code::NO_PERMISSION);
@@ -240,11 +252,12 @@ async fn stop_master_with_fixed_role(has_name_server: bool) {
             && admin.ha_status(&master).await.unwrap().in_sync_slave_nums == 1
     })
     .await;
-    let acknowledged = pair.outrun_slave(0).await;
+    let mut acknowledged = pair.outrun_slave(0).await;
     if !has_name_server {
         pair.group.stop_name_server().await;
     }
     pair.group.members[0].signal(Signal::TERM);
+    pair.until_refuses_sends(0, &mut acknowledged).await;
     pair.assert_stays(0).await;
     pair.assert_refuses_sends(0).await;
     pair.heal(0).await;

@@ -502,6 +502,7 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
         )
         .await;
     assert_eq!(assigned.assignments.len(), 2);
+    rig.broker.state.leases.wait_loaded().await;
     let mut found = None;
     for assignment in assigned.assignments {
         let request = ReceiveMessageRequest {
@@ -551,7 +552,7 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
     for _ in 0..2 {
         let before = due();
         clock.set_forward(Duration::from_secs(45));
-        eventually("the lease is renewed", async || due() > before).await;
+        eventually("the lease is renewed", async || due() >= before + 45_000).await;
     }
     assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
     rig.stop().await;

@@ -322,8 +322,8 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
     let (mut master, mut slave, row) = pair(&controller).await;
     controller.await_copies(&row).await;
     let old = controller.leader().await;
-    let thaw = controller.peers[old].freeze().await;
     let frozen = Instant::now();
+    let thaw = controller.peers[old].freeze().await;
     eventually("another leader", async || {
         (controller.leader().await != old).then_some(())
     })

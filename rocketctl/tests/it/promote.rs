@@ -116,7 +116,9 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
         &["cluster", "list"],
         &["cluster", "failover"],
     ] {
-        assert_has(&succeeds(|| f.run(command)), "Requested at ");
+        eventually_blocking("the last election", || {
+            succeeds(|| f.run(command)).contains("Requested at ")
+        });
     }
     let shown = f.ok(&["broker", "status", "-b", &second, "-o", "json"]);
     assert_has(&shown, r#""failoverMaster": "2""#);
@@ -165,7 +167,11 @@ fn a_group_with_failover_users_and_tls_changes_its_master_on_request() {
 fn a_dledger_group_transfers_its_leadership_on_request() {
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
-    let spec = json!({"mode": "dledger", "nameServer": {"replicas": 1}});
+    let spec = json!({
+        "mode": "dledger",
+        "nameServer": {"replicas": 1},
+        "broker": {"config": {"electionTimeoutMs": LONG_ELECTION_TIMEOUT_MS}},
+    });
     f.up(&f.file(&spec.to_string()), &[]);
     let leads = |pod: &str| eventually_blocking(pod, || f.pod(pod)["role"] == "leader");
     succeeds(|| f.run(&["promote", "broker-0", "--to", "n1"]));

@@ -1,20 +1,22 @@
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use harness::{AdjustableClock, TestBroker, eventually};
 use protocol::message::MessageRecordView;
 use protocol::request_code as code;
+use store::Clock as _;
 
 use super::support::property;
 
-fn now_ms() -> i64 {
-    i64::try_from(
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap()
-            .as_millis(),
-    )
-    .unwrap()
+const HOUR: Duration = Duration::from_hours(1);
+
+/// Level 1 is a delay of an hour.
+async fn rig(clock: &Arc<AdjustableClock>) -> TestBroker {
+    TestBroker::builder()
+        .clock(Arc::clone(clock))
+        .config(|config| config.message_delay_level = "1h".to_owned())
+        .start()
+        .await
 }
 
 fn position(id: &str) -> String {
@@ -25,17 +27,19 @@ fn position(id: &str) -> String {
 
 #[tokio::test]
 async fn a_delayed_message_arrives_on_time_and_unchanged() {
-    let rig = TestBroker::start().await;
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = rig(&clock).await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     let properties = "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}u\u{2}DELAY\u{1}1\u{2}";
-    let sent = now_ms();
+    let sent = clock.now_ms();
     rig.admin.produce("T", 1, "later", properties).await;
     assert_eq!(rig.admin.pull("G", "T", 1, 0).await.code, 19);
+    clock.set_forward(Duration::from_secs(3_599));
     let body = rig.admin.until_pulled("G", "T", 1, 0).await;
     let record = MessageRecordView::parse(&body).unwrap();
     assert!(
-        record.store_timestamp >= sent + 1000,
+        record.store_timestamp >= sent + 3_600_000,
         "{} after {sent}",
         record.store_timestamp - sent
     );
@@ -62,24 +66,25 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
         rig.admin.ok_json(code::QUERY_CONSUME_QUEUE, &fields).await["queueData"][0]["tagsCode"],
         2_598_919
     );
-    let delays = rig.admin.ok(code::GET_ALL_DELAY_OFFSET, &[]).await;
-    assert!(
-        String::from_utf8(delays.body.to_vec())
-            .unwrap()
-            .ends_with(r#""offsetTable":{1:1}}"#)
-    );
+    eventually("the offset of the level", async || {
+        let delays = rig.admin.ok(code::GET_ALL_DELAY_OFFSET, &[]).await;
+        delays.body.ends_with(br#""offsetTable":{1:1}}"#)
+    })
+    .await;
     rig.stop().await;
 }
 
 #[tokio::test]
 async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
-    let rig = TestBroker::start().await;
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = rig(&clock).await;
     rig.admin.create_topic("T", 4).await;
     rig.admin.create_group("G").await;
-    for delay in ["DELAY\u{1}1\u{2}", "TIMER_DELAY_MS\u{1}1000\u{2}"] {
+    for delay in ["DELAY\u{1}1\u{2}", "TIMER_DELAY_MS\u{1}3600000\u{2}"] {
         rig.admin.produce("T", 3, "later", delay).await;
     }
     rig.admin.create_topic("T", 2).await;
+    clock.set_forward(HOUR);
     for offset in [0, 1] {
         let body = rig.admin.until_pulled("G", "T", 1, offset).await;
         assert_eq!(MessageRecordView::parse(&body).unwrap().body, b"later");
@@ -199,7 +204,6 @@ async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() 
 
 #[tokio::test]
 async fn a_clock_that_is_set_holds_no_delayed_message() {
-    const HOUR: Duration = Duration::from_secs(3_600);
     let clock = Arc::new(AdjustableClock::default());
     let rig = TestBroker::builder()
         .clock(Arc::clone(&clock))
@@ -211,10 +215,12 @@ async fn a_clock_that_is_set_holds_no_delayed_message() {
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     // By the new clock this message is due in a day, but it only has to wait for its delay.
+    let began = Instant::now();
     rig.admin.produce("T", 0, "back", "DELAY\u{1}1\u{2}").await;
     clock.set_back(24 * HOUR);
-    assert_eq!(rig.admin.pull("G", "T", 0, 0).await.code, 19);
     rig.admin.until_pulled("G", "T", 0, 0).await;
+    // Timestamps are whole milliseconds.
+    assert!(began.elapsed() >= Duration::from_millis(1_998));
     // Nothing wakes a thread that sleeps until then.
     rig.admin
         .produce("T", 0, "forward", "DELAY\u{1}2\u{2}")

@@ -20,6 +20,9 @@ fn seconds(seconds: u64) -> String {
 
 /// Bodies of everything in a queue, in order.
 async fn bodies(rig: &TestBroker, topic: &str, queue: i32) -> Vec<String> {
+    let store = &rig.broker.state.store;
+    let end = store.appended();
+    eventually("the log is visible", async || store.confirm_offset() >= end).await;
     let mut bodies = Vec::new();
     loop {
         let offset = i64::try_from(bodies.len()).unwrap();
@@ -93,6 +96,7 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
         delivered(&rig, "T", 0) == 2
     })
     .await;
+    indexed(&rig).await;
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
     assert_eq!(metrics["timingCount"]["T"]["count"], 3);
     for (n, body) in ["ms", "at", "sec"].into_iter().enumerate() {

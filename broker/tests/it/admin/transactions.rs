@@ -418,10 +418,18 @@ async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_committed_message_may_still_be_delayed() {
-    let rig = rig(|_| {}).await;
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .config(|config| config.message_delay_level = "1h".to_owned())
+        .start()
+        .await;
+    rig.admin.create_topic("T", 1).await;
+    rig.admin.create_group("G").await;
     let half = prepare(&rig.admin, "later", "DELAY\u{1}1\u{2}").await;
     end_transaction(&rig.admin, &half, COMMIT).await;
     assert_eq!(max_offset(&rig.admin, "T").await, 0);
+    clock.set_forward(HOUR);
     assert_eq!(body_at(&rig.admin, "T", 0).await, "later");
     rig.stop().await;
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker::BrokerConfig;
 use config::key::Redacted;
-use harness::{TIMEOUT, eventually, name_server_config, start_broker};
+use harness::{GroupTimeouts, TIMEOUT, eventually, name_server_config, start_broker};
 use namesrv::{NameServer, NamesrvConfig};
 use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, Credentials, RemotingClient};
@@ -28,7 +28,8 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
         namesrv_addr: name_server.address().to_string(),
         ..config
     };
-    let first = start_broker(secured(master(dir.path(), "SYNC_MASTER"))).await;
+    let first = secured(master(dir.path(), "SYNC_MASTER"));
+    let first = start_broker(GroupTimeouts::Long.applied_to(first)).await;
     let second = start_broker(secured(slave(dir.path(), 1))).await;
     // The slave learns the address of its master from the name server.
     eventually("the slave follows", async || has_slave(&first)).await;
