@@ -135,7 +135,7 @@ impl HaService {
             let _ = thread.join();
         }
         if let Some(failover) = &self.failover {
-            failover.leave();
+            failover.distrust_if_async_slave();
         }
     }
 }

@@ -20,23 +20,24 @@ impl HaService {
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written();
         let election_limit = broker.node.settings.election_timeout.duration() * 3 / 2;
-        let mut slaves = broker.replicas.list().len();
+        let mut catch_up = SlaveCatchUp::new(broker, end);
         let done = async {
             let Some(failover) = &self.failover else {
-                while broker.node.is_master() && lacks_copy(broker, end, &mut slaves).await {
+                while broker.node.is_master() && !catch_up.check().await {
                     sleep(POLL_INTERVAL).await;
                 }
                 return;
             };
             failover.report_now();
-            let (mut led_at, mut is_copied) = (Instant::now(), false);
+            let mut led_at = Instant::now();
             loop {
                 let activity = failover.member().last_report().activity;
                 let must_stay = match activity {
                     MemberActivity::Leading => {
                         led_at = Instant::now();
-                        is_copied = is_copied || !lacks_copy(broker, end, &mut slaves).await;
-                        !is_copied || failover.could_lose(end) || failover.expects_successor()
+                        !catch_up.check().await
+                            || failover.could_lose(end)
+                            || failover.expects_successor()
                     }
                     // The slaves have everything. It stays to forward requests to the next master.
                     MemberActivity::Resigned => led_at.elapsed() < election_limit,
@@ -75,21 +76,42 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
     slaves.iter().any(|s| s.acked.load(Ordering::Acquire) < end)
 }
 
-/// Whether a slave is behind, or runs and is not connected. `slaves` is the number of those that
-/// run; it stays as it is while no name server answers.
-async fn lacks_copy(broker: &BrokerState, end: u64, slaves: &mut usize) -> bool {
-    // A slave that has everything may stop while the name servers are asked.
-    let copies = broker.replicas.list().len();
-    if is_slave_behind(broker, end) {
-        return true;
+/// The progress of a master's running slaves towards an offset of its log.
+struct SlaveCatchUp<'a> {
+    broker: &'a BrokerState,
+    end: u64,
+    /// Keeps its value while no name server answers.
+    running_slaves: usize,
+    is_complete: bool,
+}
+
+impl<'a> SlaveCatchUp<'a> {
+    fn new(broker: &'a BrokerState, end: u64) -> Self {
+        Self {
+            broker,
+            end,
+            running_slaves: broker.replicas.list().len(),
+            is_complete: false,
+        }
     }
-    if broker.node.registrar.state().registered() > 0
-        && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
-    {
-        let may_follow = |(address, id): &(&String, &i64)| may_follow(broker, address, **id);
-        *slaves = running.iter().filter(may_follow).count();
+
+    /// Whether all running slaves have been connected, with the log up to `end`, at some call.
+    async fn check(&mut self) -> bool {
+        let broker = self.broker;
+        // A slave that has everything may stop while the name servers are asked.
+        let connected_slaves = broker.replicas.list().len();
+        if self.is_complete || is_slave_behind(broker, self.end) {
+            return self.is_complete;
+        }
+        if broker.node.registrar.state().registered() > 0
+            && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
+        {
+            let may_follow = |(address, id): &(&String, &i64)| may_follow(broker, address, **id);
+            self.running_slaves = running.iter().filter(may_follow).count();
+        }
+        self.is_complete = self.running_slaves <= connected_slaves;
+        self.is_complete
     }
-    *slaves > copies
 }
 
 /// An elected master serves only the members of its group. While failover is turned off, its slaves

@@ -757,11 +757,11 @@ impl<'a> MessageAppender<'a> {
         properties: &[u8],
     ) -> Result<bool, RequestError> {
         let is_prepared = header.sys_flag & TRANSACTION_BITS == sys_flag::TRANSACTION_PREPARED;
-        let is_new = is_prepared
+        let begins_transaction = is_prepared
             && find_property(properties, property::PGROUP)
                 .is_none_or(|group| group == header.producer_group.to_cow().as_bytes());
         if seen.transaction
-            && (header.reconsume_times > 0 || !is_new && was_half_message(properties))
+            && (header.reconsume_times > 0 || !begins_transaction && was_half_message(properties))
         {
             return Ok(false);
         }

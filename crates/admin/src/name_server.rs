@@ -8,7 +8,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::client::{AdminClient, header, parse_properties, properties_text, request};
 use crate::error::{AdminError, Result};
-use crate::names::masters;
+use crate::names::{masters, require_masters};
 
 impl AdminClient {
     /// All clusters and their brokers.
@@ -73,6 +73,18 @@ impl AdminClient {
             found.retain(|name, _| names.contains(name));
         }
         Ok(found)
+    }
+
+    /// Checks that every broker group with this topic has a master, in one cluster or in all. A
+    /// topic without a route passes.
+    ///
+    /// # Errors
+    ///
+    /// As [`require_masters`].
+    pub async fn require_topic_masters(&self, topic: &str, cluster: Option<&str>) -> Result<()> {
+        let route = self.topic_route(topic).await?;
+        let groups = route.iter().flat_map(|route| &route.broker_datas);
+        require_masters(groups.filter(|group| cluster.is_none_or(|name| name == group.cluster)))
     }
 
     /// All topics that the name servers know.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{AdminClient, require_masters};
+use admin::{AdminClient, masters, require_masters};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use config::broker::find_key;
@@ -58,31 +58,33 @@ struct BrokerSelector {
     name: Option<String>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Change,
+}
+
 impl BrokerSelector {
-    async fn addresses(&self, admin: &AdminClient) -> Result<Vec<String>> {
+    /// A slave stands in for an absent master, except for a change.
+    async fn addresses(&self, admin: &AdminClient, access: Access) -> Result<Vec<String>> {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
         }
-        let masters = admin.masters(None).await?;
-        ensure!(!masters.is_empty(), "no master is registered");
-        let Some(name) = &self.name else {
-            return Ok(masters.into_values().collect());
-        };
-        let found = masters.get(name).cloned();
-        let known: Vec<&str> = masters.keys().map(String::as_str).collect();
-        Ok(vec![found.with_context(|| {
-            format!("there is no broker {name}; there is {}", known.join(", "))
-        })?])
-    }
-
-    /// Fails if a slave would stand in for a selected master.
-    async fn require_masters(&self, admin: &AdminClient) -> Result<()> {
-        if self.address.is_none() {
-            let mut groups = admin.cluster_info().await?.broker_addr_table;
-            groups.retain(|name, _| self.name.as_ref().is_none_or(|selected| selected == name));
+        let mut groups = admin.cluster_info().await?.broker_addr_table;
+        let known = Vec::from_iter(masters(&groups).into_keys());
+        ensure!(!known.is_empty(), "no master is registered");
+        if let Some(name) = &self.name {
+            ensure!(
+                known.contains(name),
+                "there is no broker {name}; there is {}",
+                known.join(", ")
+            );
+            groups.retain(|group, _| group == name);
+        }
+        if access == Access::Change {
             require_masters(groups.values())?;
         }
-        Ok(())
+        Ok(masters(&groups).into_values().collect())
     }
 
     /// With an address no name server is needed.
@@ -99,7 +101,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
         BrokerCommand::Status(args) => {
             let admin = args.which.admin(global)?;
             let mut all = BTreeMap::new();
-            for address in args.which.addresses(&admin).await? {
+            for address in args.which.addresses(&admin, Access::Read).await? {
                 let mut stats = admin.broker_runtime_info(&address).await?.raw;
                 // Other brokers refuse the request.
                 if let Ok(status) = admin.failover_status(&address).await {
@@ -111,14 +113,13 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
         }
         BrokerCommand::Config(args) => {
             let admin = args.which.admin(global)?;
-            let addresses = args.which.addresses(&admin).await?;
             if !args.changes.is_empty() {
-                args.which.require_masters(&admin).await?;
+                let addresses = args.which.addresses(&admin, Access::Change).await?;
                 return change_config(&admin, &addresses, &args).await;
             }
             let wanted = args.key.as_deref().unwrap_or_default();
             let mut all = BTreeMap::new();
-            for address in addresses {
+            for address in args.which.addresses(&admin, Access::Read).await? {
                 let mut values = admin.broker_config(&address).await?.values;
                 values.retain(|key, _| key.to_lowercase().contains(&wanted.to_lowercase()));
                 all.insert(address, values);

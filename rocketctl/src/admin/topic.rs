@@ -1,8 +1,7 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
 use admin::{
-    AdminClient, AdminError, MAX_NAME_LENGTH, TopicPatch, is_system_topic, is_valid_name,
-    perm_text, require_masters,
+    AdminClient, AdminError, MAX_NAME_LENGTH, TopicPatch, is_system_topic, is_valid_name, perm_text,
 };
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
@@ -210,9 +209,7 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
 async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
     let (topic, cluster) = (&args.topic, args.cluster.as_deref());
     let masters = Vec::from_iter(admin.masters(cluster).await?.into_values());
-    let route = admin.topic_route(topic).await?;
-    let groups = route.iter().flat_map(|route| &route.broker_datas);
-    require_masters(groups.filter(|group| cluster.is_none_or(|name| name == group.cluster)))?;
+    admin.require_topic_masters(topic, cluster).await?;
     // Brokers accept the deletion of a topic that they do not have.
     let present = admin
         .topic_on_each(&masters, topic)

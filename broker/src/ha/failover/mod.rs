@@ -161,12 +161,13 @@ impl Failover {
             return Ok(());
         }
         let (files, shared) = (Arc::clone(&self.files), Arc::clone(&self.shared));
-        let saved = blocking(move || {
-            let mut files = files.lock();
-            let content = MemberFileContent::of(&shared.member());
-            files.save(&content)
-        });
-        saved.await?.map_err(|error| error.to_string())
+        blocking(move || Self::save_blocking(&files, &shared)).await?
+    }
+
+    fn save_blocking(files: &Mutex<MemberFiles>, shared: &ElectionState) -> Result<(), String> {
+        let mut files = files.lock();
+        let content = MemberFileContent::of(&shared.member());
+        files.save(&content).map_err(|error| error.to_string())
     }
 
     /// Must come before a cut that may remove confirmed messages, so that this member is not
@@ -180,15 +181,13 @@ impl Failover {
     /// When replication has ended for good. An asynchronous master goes on acknowledging messages,
     /// and without the controller it cannot take this slave out of the in-sync set. So the slave
     /// must catch up again before it is elected. Blocks.
-    pub(super) fn leave(&self) {
+    pub(super) fn distrust_if_async_slave(&self) {
         let is_following = self.member().last_report().activity == MemberActivity::Following;
         if !is_following || is_synchronous(&self.broker.node.config()) {
             return;
         }
         self.member().distrust();
-        let mut files = self.files.lock();
-        let content = MemberFileContent::of(&self.member());
-        if let Err(error) = files.save(&content) {
+        if let Err(error) = Self::save_blocking(&self.files, &self.shared) {
             tracing::warn!(%error, "cannot save the state of this member");
         }
     }

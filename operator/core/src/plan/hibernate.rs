@@ -12,7 +12,7 @@ use crate::validate::ValidatedClusterSpec;
 pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) {
     for group in 0..cluster.broker.groups {
         let set = names::broker_group(&cluster.name, group);
-        if let Some(size) = observed.size_before(&set, cluster.broker.replicas_per_group) {
+        if let Some(size) = observed.size_before_resize(&set, cluster.broker.replicas_per_group) {
             cluster.broker.staged.insert(group, size);
         }
     }

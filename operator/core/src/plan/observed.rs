@@ -88,7 +88,7 @@ impl ObservedCluster {
 
     /// The size from which a StatefulSet goes towards `wanted`. One that is made again with fewer
     /// replicas than it has pods would end them all at once.
-    pub(super) fn size_before(&self, stateful_set: &str, wanted: i32) -> Option<i32> {
+    pub(super) fn size_before_resize(&self, stateful_set: &str, wanted: i32) -> Option<i32> {
         let surplus = || {
             self.running_size(stateful_set)
                 .filter(|size| *size > wanted)

@@ -36,7 +36,10 @@ pub(super) fn plan_resize(
     let wanted = cluster.broker.replicas_per_group;
     for group in 0..cluster.broker.groups {
         let set = names::broker_group(&cluster.name, group);
-        if let Some(live) = observed.running_size(&set).filter(|live| *live > wanted)
+        let Some(live) = observed.size_before_resize(&set, wanted) else {
+            continue;
+        };
+        if live > wanted
             && let Err(blocker) =
                 SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set))
         {
@@ -48,9 +51,6 @@ pub(super) fn plan_resize(
             );
             continue;
         }
-        let Some(live) = observed.size_before(&set, wanted) else {
-            continue;
-        };
         cluster.broker.staged.insert(group, live);
         let elects = cluster.mode == ClusterMode::DLedger;
         let has_failover = cluster.failover.stage(group) != FailoverStage::Off;

@@ -225,8 +225,7 @@ pub(super) async fn preview_reset(
             preview.steps = steps;
             visit.show("reset.html", &preview)
         }
-        Err(error) => ConsolePageError::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string())
-            .show(&visit),
+        Err(error) => ConsolePageError::bad_gateway(error).show(&visit),
     }
 }
 
@@ -245,8 +244,7 @@ pub(super) async fn reset(Path(group): Path<String>, change: ConsoleMutationRequ
         Err(problem) => return problem.show(visit),
     };
     if let Err(error) = require_masters(&route.broker_datas) {
-        return ConsolePageError::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string())
-            .show(visit);
+        return ConsolePageError::bad_gateway(error).show(visit);
     }
     let admin = visit.cluster.admin();
     let mut results = Vec::new();

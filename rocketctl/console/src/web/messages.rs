@@ -8,7 +8,6 @@ use admin::{
 };
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use futures::future::{self, join_all};
@@ -270,7 +269,7 @@ pub(super) async fn read(
     (topic, broker, queue, offset): &(String, String, i32, i64),
 ) -> Result<(TopicRouteData, MessageExt), ConsolePageError> {
     let route = route(cache, topic).await?;
-    let message = visit.cluster.admin().message_at(&route, &MessageQueue::new(topic, broker, *queue), *offset).await.map_err(|error| ConsolePageError::new(StatusCode::BAD_GATEWAY, error.to_string()))?.ok_or_else(|| {
+    let message = visit.cluster.admin().message_at(&route, &MessageQueue::new(topic, broker, *queue), *offset).await.map_err(ConsolePageError::bad_gateway)?.ok_or_else(|| {
         ConsolePageError::not_found(
             "There is no such message. It may be deleted, as it was older than the retention time.",
         )

@@ -318,6 +318,11 @@ impl ConsolePageError {
         Self::new(StatusCode::BAD_REQUEST, error)
     }
 
+    /// A request to the cluster has failed.
+    pub(super) fn bad_gateway(error: impl std::fmt::Display) -> Self {
+        Self::new(StatusCode::BAD_GATEWAY, error.to_string())
+    }
+
     /// No name server has answered.
     pub(super) fn offline(why: &str) -> Self {
         Self::new(

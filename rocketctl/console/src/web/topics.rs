@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
-    SendResult, TopicChange, TopicChangeReport, TopicPatch, publish_queues, require_masters,
-    route_brokers, select_broker_addr, send_to, unique_id,
+    SendResult, TopicChange, TopicChangeReport, TopicPatch, publish_queues, route_brokers,
+    select_broker_addr, send_to, unique_id,
 };
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -236,11 +236,8 @@ pub(super) async fn delete(Path(name): Path<String>, change: ConsoleMutationRequ
         Ok(masters) => masters,
         Err(why) => return ConsolePageError::offline(&why).show(&change.visit),
     };
-    let route = admin.topic_route(&name).await;
-    let groups = route.map(|route| route.map(|route| route.broker_datas).unwrap_or_default());
-    if let Err(error) = groups.and_then(|groups| require_masters(&groups)) {
-        return ConsolePageError::new(StatusCode::BAD_GATEWAY, error.to_string())
-            .show(&change.visit);
+    if let Err(error) = admin.require_topic_masters(&name, None).await {
+        return ConsolePageError::bad_gateway(error).show(&change.visit);
     }
     let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
     let results = outcomes(brokers, admin.delete_topic(&addresses, &name, None).await);
@@ -291,7 +288,7 @@ async fn plan(
     let default = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
     let admin = change.visit.cluster.admin();
     let planned = admin.plan_topic_patch(&addresses, &default, &patch).await;
-    planned.map_err(|error| ConsolePageError::new(StatusCode::BAD_GATEWAY, error.to_string()))
+    planned.map_err(ConsolePageError::bad_gateway)
 }
 
 async fn apply(
