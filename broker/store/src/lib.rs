@@ -63,7 +63,8 @@ pub use fs::slot_file::{DoubleBufferedFile, replace_file};
 pub use java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
 pub use light_queue_map::LightQueueMap;
 pub use log_files::{
-    CommitLogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, truncate_log,
+    CommitLogExtent, RESTORED, ReadOnlyCommitLog, init_dledger_group, normalize_dledger_log,
+    truncate_log,
 };
 pub use put::{
     AppendResult, AppendedRecord, DiskReservePriority, MessageArrival, PutMessage, TagsCode,

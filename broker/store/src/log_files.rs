@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::commit_log::frame::{
-    COMPACTED_FILE, FRAME_HEADER, RaftEntryId, RaftFrame, write_compacted_mark,
+    COMPACTED_FILE, FRAME_HEADER, RaftEntryId, RaftFrame, begins_frame, write_compacted_mark,
 };
 use crate::commit_log::record;
 use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
@@ -291,7 +291,10 @@ pub fn init_dledger_group(
     while let Some(segment) = log.at(position).filter(|_| position < end) {
         let read = log.read(position, &mut head);
         let read = read.map_err(|e| StoreError::io("read", &segment.path, e))?;
-        let there = RaftFrame::parse(&head[..read]).filter(|frame| frame.position == position);
+        // A backup may have one part of a header from before an earlier restore, and the other from
+        // after it. Its objects have checksums of their own.
+        let there = RaftFrame::parse_without_crc(&head[..read]);
+        let there = there.filter(|frame| frame.position == position);
         let is_cut = match there {
             Some(frame) => frame.end() > end,
             None => end - position < FRAME_HEADER as u64,
@@ -319,17 +322,10 @@ pub fn init_dledger_group(
         {
             break;
         }
-        let renewed = RaftFrame {
-            term: RESTORED_TERM,
-            kind: match frame.kind {
-                RaftFrame::CHANGE => RaftFrame::EMPTY,
-                kind => kind,
-            },
-            ..frame
-        };
-        if renewed != frame {
+        let header = restored(frame).header();
+        if header != head[..FRAME_HEADER] {
             let at = position - segment.base;
-            write_all_at(&disk, &segment.file, &renewed.header(), at)
+            write_all_at(&disk, &segment.file, &header, at)
                 .map_err(|e| StoreError::io("write", &segment.path, e))?;
         }
         if last.is_none() && frame.index > 1 {
@@ -367,6 +363,40 @@ pub fn init_dledger_group(
     Ok(new_end)
 }
 
+/// The header that [`init_dledger_group`] gives an entry.
+fn restored(frame: RaftFrame) -> RaftFrame {
+    RaftFrame {
+        term: RESTORED_TERM,
+        kind: match frame.kind {
+            RaftFrame::CHANGE => RaftFrame::EMPTY,
+            kind => kind,
+        },
+        ..frame
+    }
+}
+
+/// Changes any range of a dledger group's log so that it equals the same range after
+/// [`init_dledger_group`], changed in the same way. The result is only for comparisons: it lacks
+/// the headers that the range may cut, and a message that contains a header is changed, too.
+pub fn normalize_dledger_log(bytes: &mut [u8]) {
+    let mut cut_header_len = bytes.len().min(FRAME_HEADER - 1);
+    let mut at = 0;
+    while at < bytes.len() {
+        let rest = &mut bytes[at..];
+        if let Some(frame) = RaftFrame::parse(rest) {
+            rest[..FRAME_HEADER].copy_from_slice(&restored(frame).header());
+            cut_header_len = cut_header_len.min(at);
+            at += FRAME_HEADER;
+        } else {
+            if rest.len() < FRAME_HEADER && begins_frame(rest) {
+                rest.fill(0);
+            }
+            at += 1;
+        }
+    }
+    bytes[..cut_header_len].fill(0);
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
@@ -375,6 +405,71 @@ mod tests {
     use crate::{
         Clock, FlushDiskType, MessageStore, PutMessage, RaftLogConfig, StoreConfig, TagsCode,
     };
+
+    /// A Raft log with several terms and a change of members, whose bodies consist of `filler`.
+    fn raft_log(filler: u8, change: fn(RaftFrame) -> RaftFrame) -> Vec<u8> {
+        let entries = [
+            (1, RaftFrame::EMPTY, 0),
+            (2, RaftFrame::RECORDS, 70),
+            (2, RaftFrame::CHANGE, 9),
+            (7, RaftFrame::EMPTY, 0),
+            (7, RaftFrame::RECORDS, 20),
+        ];
+        let mut log = Vec::new();
+        for (index, (term, kind, len)) in (1..).zip(entries) {
+            let body = vec![filler; len];
+            let frame = RaftFrame {
+                index,
+                term,
+                position: log.len() as u64,
+                len: (FRAME_HEADER + len) as u32,
+                kind,
+                crc: crc32fast::hash(&body),
+            };
+            log.extend(change(frame).header().into_iter().chain(body));
+        }
+        log
+    }
+
+    #[test]
+    fn a_log_with_parts_from_before_and_after_a_restore_is_restored_completely() {
+        let (old, new) = (raft_log(1, |frame| frame), raft_log(1, restored));
+        let (dir, end) = (tempfile::tempdir().unwrap(), old.len() as u64);
+        let file = dir.path().join(file_name(0));
+        for cut in 0..old.len() {
+            for (first, second) in [(&old, &new), (&new, &old)] {
+                let mut mixed = [&first[..cut], &second[cut..]].concat();
+                mixed.resize(4096, 0);
+                fs::write(&file, mixed).unwrap();
+                let restored_end = init_dledger_group(dir.path(), 4096, end, None, 0).unwrap();
+                assert_eq!(restored_end, end, "cut at {cut}");
+                assert!(fs::read(&file).unwrap().starts_with(&new), "cut at {cut}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_range_of_a_restored_log_compares_equal_and_other_messages_do_not() {
+        let normalized = |bytes: &[u8]| {
+            let mut bytes = bytes.to_vec();
+            normalize_dledger_log(&mut bytes);
+            bytes
+        };
+        let (old, new, other) = (
+            raft_log(1, |frame| frame),
+            raft_log(1, restored),
+            raft_log(2, restored),
+        );
+        for start in 0..old.len() {
+            for end in start..=old.len() {
+                let [old, new] = [&old, &new].map(|log| normalized(&log[start..end]));
+                assert_eq!(old, new, "{start}..{end}");
+            }
+            if old.len() - start >= FRAME_HEADER {
+                assert_ne!(normalized(&old[start..]), normalized(&other[start..]));
+            }
+        }
+    }
 
     struct SteppingClock(AtomicI64);
 

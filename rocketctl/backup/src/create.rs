@@ -11,7 +11,7 @@ use crate::manifest::{
     BackupCommitLogPart, BackupManifest, BackupObject, DLEDGER_DIR, NamedBackup, STATE_DIRS,
     TABLES, checksum, object_name, version,
 };
-use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, tail};
+use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail};
 use crate::prune::prune_from;
 use crate::{BackupError, BackupPruneSummary, BackupRepository};
 
@@ -239,7 +239,8 @@ impl BackupSourceStore {
         let saved = &saved[deleted..];
         let (size, range) = (extent.segment_size, &extent.range);
         let (keep, new) = new_parts(saved, range.start, range.end, size, MAX_PART);
-        for part in &saved[..keep] {
+        next.log = saved[..keep].to_vec();
+        for part in &mut next.log {
             let name = part.name();
             if !missing.contains(&name) {
                 continue;
@@ -249,10 +250,14 @@ impl BackupSourceStore {
                 return Ok(None);
             };
             if !part.object.matches_content(&bytes) {
-                return Err(to.damaged(&name, "missing, and the log has other data now"));
+                if !next.dledger {
+                    return Err(to.damaged(&name, "missing, and the log has other data now"));
+                }
+                // It was saved before a restore, which has changed its headers.
+                part.object = BackupObject::of(next.time, &bytes);
             }
             uploaded += part.object.length;
-            to.put(&name, bytes).await?;
+            to.put(&part.name(), bytes).await?;
         }
         if checks_objects {
             self.checked_ms = now_ms;
@@ -272,14 +277,14 @@ impl BackupSourceStore {
         };
         let parts: Vec<BackupCommitLogPart> = parts;
         uploaded += parts.iter().map(|part| part.object.length).sum::<u64>();
-        next.log = [&saved[..keep], &parts].concat();
+        next.log.extend(parts);
         next.segment_size = size;
         next.end = next.log.last().map_or(range.start, |part| part.range().end);
         let end = tail(next.start(), next.end, size);
         let Some(end) = blocking(move || log.read(size.max(1), end)).await? else {
             return Ok(None);
         };
-        next.tail = checksum(&end);
+        next.tail = checksum(&normalized(&end, next.dledger));
         let same = BackupManifest {
             time: last.time,
             ..next.clone()
@@ -346,7 +351,8 @@ async fn is_before(
     let saved = to.get_range(&part.name(), within).await?;
     let log = log.clone();
     let bytes = blocking(move || log.read(size, here)).await?;
-    Ok(bytes.is_some_and(|bytes| saved == bytes))
+    Ok(bytes.map(|bytes| normalized(&bytes, last.dledger))
+        == Some(normalized(&saved, last.dledger)))
 }
 
 /// Whether the log begins like that of the last backup, so that it was only truncated within its
@@ -386,7 +392,7 @@ fn check_continuity(
         return Ok(BackupLogContinuity::Not);
     }
     match log.read(size, tail(last.start(), last.end, size))? {
-        Some(bytes) if checksum(&bytes) == last.tail => {
+        Some(bytes) if checksum(&normalized(&bytes, last.dledger)) == last.tail => {
             return Ok(BackupLogContinuity::With(last.log.len()));
         }
         None if extent.range.start >= last.end => return Ok(BackupLogContinuity::Behind),

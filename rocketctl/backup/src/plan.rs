@@ -22,6 +22,16 @@ pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
     end.saturating_sub(TAIL).max(file).max(start)..end
 }
 
+/// A range of a log in the form in which it is compared. A restore changes the headers in the log
+/// of a dledger group, which still continues its backups.
+pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    if is_dledger {
+        store::normalize_dledger_log(&mut bytes);
+    }
+    bytes
+}
+
 /// The end of the object that contains this position. Each file of the log is divided into objects
 /// of `max_part` bytes.
 fn object_end(position: u64, segment_size: u64, max_part: u64) -> u64 {
@@ -81,7 +91,7 @@ pub fn choose(times: &[i64], at: Option<i64>) -> Option<(usize, usize)> {
 /// checksum, hosts and timestamps.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
 /// The same for a Raft log, which begins with entries that all groups have. Its backups have only
-/// committed entries, so those of one group never differ.
+/// committed entries, so those of one group never differ when they are [`normalized`].
 pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.

@@ -158,7 +158,7 @@ async fn logs_differ(
     let length = head.min(a.object.length).min(b.object.length);
     let a = one.0.get_range(&a.name(), 0..length).await.ok()?;
     let b = other.0.get_range(&b.name(), 0..length).await.ok()?;
-    Some(a != b)
+    Some(plan::normalized(&a, one.1.dledger) != plan::normalized(&b, one.1.dledger))
 }
 
 /// The version of the users in a backup; 0 if it has none, or if their file is damaged.

@@ -16,7 +16,7 @@ use futures::TryStreamExt as _;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
-use store::{Clock, FlushDiskType, MessageStore, PutMessage, StoreConfig, TagsCode};
+use store::{Clock, FlushDiskType, MessageStore, PutMessage, RaftLogConfig, StoreConfig, TagsCode};
 
 const SEGMENT: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,23 @@ fn config(root: PathBuf) -> StoreConfig {
 
 impl BackupFixture {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        Self::open(tempfile::tempdir().unwrap(), config)
+    }
+
+    /// The leader of a dledger group in this term, with the store that `dir` may have.
+    fn dledger(dir: tempfile::TempDir, term: u64) -> Self {
+        let rig = Self::open(dir, |root| StoreConfig {
+            commit_log_path: Some(root.join("dledger-n0")),
+            frames: Some(RaftLogConfig {
+                committed: u64::MAX,
+            }),
+            ..config(root)
+        });
+        rig.store.open_gate(term).unwrap();
+        rig
+    }
+
+    fn open(dir: tempfile::TempDir, config: fn(PathBuf) -> StoreConfig) -> Self {
         let clock = Arc::new(ManualClock(AtomicI64::new(1)));
         let root = dir.path().join("store");
         let store = MessageStore::open(config(root.clone()), clock.clone()).unwrap();
@@ -482,6 +498,57 @@ async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_b
     slave.back_up(200_000).await;
     let chosen = most_complete([master.objects, slave.objects], &RestorePoint::Newest).await;
     assert_eq!(list(&chosen.unwrap().unwrap()).await.unwrap(), [100_000]);
+}
+
+#[tokio::test]
+async fn a_restored_dledger_group_continues_its_backups() {
+    /// Says that all entries are committed, as a member does.
+    fn send(rig: &BackupFixture, messages: i64) {
+        rig.send(messages);
+        let tables = format!(r#"{{"end":{}}}"#, rig.store.written());
+        fs::write(rig.dir.path().join("store/dledger-n0/tables"), tables).unwrap();
+        let _ = fs::remove_file(rig.dir.path().join("store/abort"));
+    }
+    async fn restored(old: &BackupFixture, point: RestorePoint) -> BackupFixture {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("store");
+        restore(&old.objects, &root, point, Some("n0"))
+            .await
+            .unwrap();
+        let new = BackupFixture {
+            objects: old.objects.clone(),
+            ..BackupFixture::dledger(dir, 2)
+        };
+        send(&new, 0);
+        new
+    }
+    let mut old = BackupFixture::dledger(tempfile::tempdir().unwrap(), 7);
+    send(&old, 25);
+    old.back_up(100_000).await;
+    let named = old.source.name(&old.objects, "half", "", None).await;
+    named.unwrap();
+    send(&old, 25);
+    old.back_up(200_000).await;
+
+    // A member that has copied only a part so far.
+    let mut behind = restored(&old, RestorePoint::Name("half".to_owned())).await;
+    let created = behind.source.back_up(&old.objects, 300_000).await.unwrap();
+    assert_eq!(created.copied, Some(behind.store.written()));
+
+    let mut new = restored(&old, RestorePoint::Newest).await;
+    let missing = old.find("commitlog/00000000000000000000").await;
+    send(&new, 5);
+    // A member whose backups began after the restore.
+    let other = BackupRepository::from_store(old.memory.clone(), "other", "memory");
+    let mut source = BackupSourceStore::new(new.dir.path().join("store"), None);
+    source.back_up(&other, 400_000).await.unwrap();
+    let chosen = most_complete([old.objects.clone(), other], &RestorePoint::Newest).await;
+    assert_eq!(list(&chosen.unwrap().unwrap()).await.unwrap(), [400_000]);
+
+    old.memory.delete(&missing).await.unwrap();
+    new.back_up(500_000).await;
+    let again = restored(&old, RestorePoint::Newest).await;
+    assert_eq!(again.store.max_offset("T", 0), 55);
 }
 
 #[tokio::test]

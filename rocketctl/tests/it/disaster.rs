@@ -157,6 +157,10 @@ fn restore_only_if_no_member_has_data(mut spec: Value) {
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["topic", "create", "orders", "-q", "2"]);
     send(&f, "saved", 12);
+    // A restore does not keep the terms of a Raft log.
+    eventually_blocking("a second leader", || {
+        f.run(&["promote", "broker-0"]).status.success()
+    });
     await_backups(&f, 12);
     f.ok(&["down"]);
     disaster(&f);

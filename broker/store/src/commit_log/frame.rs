@@ -93,6 +93,12 @@ impl RaftFrame {
 
     /// Parses the header at the start of `bytes`. Returns `None` if it is incomplete or damaged.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let frame = Self::parse_without_crc(bytes)?;
+        (i32_at(bytes, HEADER_CRC_AT)? as u32 == header_crc(bytes)).then_some(frame)
+    }
+
+    /// Like [`Self::parse`], but does not check the CRC of the header.
+    pub(crate) fn parse_without_crc(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..FRAME_HEADER)?;
         let u32_at = |at| Some(i32_at(bytes, at)? as u32);
         let u64_at = |at| Some(i64_at(bytes, at)? as u64);
@@ -106,8 +112,7 @@ impl RaftFrame {
         };
         let true_header = begins_frame(bytes)
             && frame.len as usize >= FRAME_HEADER
-            && u32_at(44)? == frame.len - FRAME_HEADER as u32
-            && u32_at(HEADER_CRC_AT)? == header_crc(bytes);
+            && u32_at(44)? == frame.len - FRAME_HEADER as u32;
         true_header.then_some(frame)
     }
 
