@@ -2,8 +2,8 @@
 # Runs the project's tests, in two tiers.
 #
 #   ./test.sh           unit, integration and simulation tests: only Rust, no root, installs nothing
-#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, Kubernetes, instruction counts
-#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, e2e, cost
+#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, instruction counts, Kubernetes
+#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, cost, e2e
 #
 # The system tier installs what it needs, and lists what this machine could not run; with CI=true
 # that is a failure. Caches (cargo's target directory, Kubernetes, clients) are outside the
@@ -19,9 +19,9 @@ mkdir -p "$cache"
 stages=()
 for stage in "${@:-unit}"; do
   case $stage in
-    system) stages+=(lint seeds disk clients e2e cost) ;;
+    system) stages+=(lint seeds disk clients cost e2e) ;;
     unit | lint | seeds | disk | clients | e2e | cost) stages+=("$stage") ;;
-    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, e2e, cost)" >&2; exit 2 ;;
+    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, cost, e2e)" >&2; exit 2 ;;
   esac
 done
 
@@ -60,8 +60,8 @@ lacks() {
 may_install() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }
 runs() { case " ${stages[*]} " in *" $1 "*) [ -z "$(lacks "$1")" ] ;; *) return 1 ;; esac; }
 
-# ---- background jobs: downloads spend most of their time waiting, so they run beside the other steps. Builds and tests take turns,
-# because tests on a machine that is too busy find faults that no user would meet.
+# ---- background jobs: downloads and builds for later stages run at a low priority, and use the time in which tests wait.
+# No build runs beside Kubernetes, whose pods are in other control groups, where that priority does not count.
 beside=$(mktemp -d)
 in_memory=/dev/shm/rocketcluster-${beside##*/}
 stop() { # stops background jobs with all their processes
@@ -81,7 +81,8 @@ begin() { # begin NAME: runs the function of this name in the background, but on
 }
 result() { # result NAME: prints the output of a background job until it ends, and returns its result
   begin "$1"
-  tail -n +1 -f --pid="$(cat "$beside/$1.pid")" "$beside/$1.log"
+  if [ -e "$beside/$1.code" ]; then cat "$beside/$1.log" # its process id may have been reused
+  else tail -n +1 -f --pid="$(cat "$beside/$1.pid")" "$beside/$1.log"; fi
   [ "$(cat "$beside/$1.code" 2>/dev/null)" = 0 ]
 }
 
@@ -109,6 +110,7 @@ static() { # static binaries, which run in an empty image
   RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"
 }
 programs() { static --profile system -p rocketctl -p broker -p namesrv -p operator -p bench; }
+release_broker() { static --release -p broker; } # only the broker is counted, so only it needs the slow build
 fetched() { # fetches what the clients and e2e stages need besides our programs, unless it is in the cache
   if runs clients; then tests/clients/run.sh prepare || return; fi
   if runs e2e; then tests/e2e/run.sh prepare; fi
@@ -117,9 +119,8 @@ cost() { # checks counts instead of times, because counts are the same on a busy
   if missing valgrind strace >/dev/null; then
     apt-get install -y -q valgrind strace >/dev/null || { apt-get update -q >/dev/null && apt-get install -y -q valgrind strace >/dev/null; } || return
   fi
-  # Only the broker is counted, so only it needs the slow build.
   local bench=$ROCKETCLUSTER_BIN/bench
-  static --release -p broker &&
+  result release_broker &&
     cp "$CARGO_TARGET_DIR/$triple/release/mqbroker" "$ROCKETCLUSTER_BIN/mqnamesrv" "$beside" &&
     ROCKETCLUSTER_BIN=$beside "$bench" check
 }
@@ -127,7 +128,7 @@ ready= # whether the clients, e2e and cost stages have what they need; checked o
 with_programs() {
   if [ -z "$ready" ]; then
     ready=yes
-    step "programs" programs || ready=no
+    step "programs" result programs || ready=no
     step "what clients need" result fetched || ready=no
   fi
   export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
@@ -150,6 +151,7 @@ for stage in "${stages[@]}"; do
       if [ ${#failed[@]} -gt "$failed_before" ]; then echo "a lint failed: later stages are not run"; break; fi ;;
     unit)
       step "build of the tests" cargo test --workspace --locked --no-run
+      if runs clients || runs cost || runs e2e; then begin programs; fi
       step "unit and integration" unit_tests
       step "examples in the documentation" cargo test --workspace --locked --doc ;;
     seeds)
@@ -158,7 +160,10 @@ for stage in "${stages[@]}"; do
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
-    clients) ! with_programs || step "unmodified clients" tests/clients/run.sh ;;
+    clients)
+      with_programs || continue
+      if runs cost; then begin release_broker; fi
+      step "unmodified clients" tests/clients/run.sh ;;
     e2e) ! with_programs || step "end to end on Kubernetes" tests/e2e/run.sh ;;
     cost) ! with_programs || step "instructions and system calls of a send" cost ;;
   esac
