@@ -2,7 +2,6 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use store::{
     BoundaryType, ConfirmOffsetMode, GetMessageStatus, MessageFilter, MessageStore, PropertyFilter,
@@ -10,8 +9,6 @@ use store::{
 };
 
 use crate::common::*;
-
-const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
 fn what_is_appended_is_read_hot_then_cold_after_each_kind_of_restart() {
@@ -176,7 +173,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
     // Nothing is flushed meanwhile.
-    (config.flush_interval, config.flush_thorough_interval) = (HOUR, HOUR);
+    config.background_threads = false;
     let store = open(config);
     let heard = Arc::new(Mutex::new(Vec::new()));
     let (to, weak) = (heard.clone(), Arc::downgrade(&store));
@@ -211,9 +208,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
     .unwrap();
     assert!(heard.lock().unwrap().is_empty());
     store.drive();
-    // Another thread may have written the messages, and still tell the listeners.
-    wait(|| heard.lock().unwrap().len() >= 3);
-    assert_eq!(heard.lock().unwrap()[..3], [0, 1, -1]);
+    assert_eq!(*heard.lock().unwrap(), [0, 1, -1]);
 }
 
 #[test]
