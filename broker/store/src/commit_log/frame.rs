@@ -416,19 +416,11 @@ impl RaftFrameIndex {
         Ok(())
     }
 
-    /// Saves that the whole log is about to be replaced by one that continues after `entry`, at
-    /// `position`.
-    pub(crate) fn prepare_reset(
-        &self,
-        entry: RaftEntryId,
-        position: u64,
-    ) -> Result<(), StoreError> {
-        self.files.lock().save(entry, position)
-    }
-
-    /// Empties the table. The log continues after `entry`, at `position`.
+    /// Saves that the log continues after `entry`, at `position`, and empties the table. Call it
+    /// before the log is cut, so that no reader misses an entry that does not count as compacted.
     pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
-        let _files = self.files.lock();
+        let mut files = self.files.lock();
+        files.save(entry, position)?;
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
             remove(&self.sidecar(segment.base))?;

@@ -456,10 +456,10 @@ impl MessageStore {
         self.close_gate();
         self.follow_log()?;
         self.drive();
-        table.prepare_reset(entry, position)?;
+        table.start_after(entry, position)?;
         self.truncate_to(self.log.min())?;
         self.start_at(position)?;
         self.scan_from.store(position, Ordering::Release);
-        table.start_after(entry, position)
+        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use store::{
     FRAME_HEADER, MessageStore, PutError, RaftEntryId, RaftFrame, RaftLogConfig, StoreConfig,
@@ -487,7 +487,19 @@ fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
         index: first.index - 1,
         term: 1,
     };
-    behind.start_after(entry, first.position).unwrap();
+    let is_reading = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        // A reader can always tell an entry that was given up from one that is missing.
+        scope.spawn(|| {
+            wait(|| {
+                is_reading.store(true, Ordering::SeqCst);
+                behind.frame(2).unwrap().is_none()
+            });
+            assert_eq!(behind.compacted_entry(), entry);
+        });
+        wait(|| is_reading.load(Ordering::SeqCst));
+        behind.start_after(entry, first.position).unwrap();
+    });
     assert_eq!((behind.last_entry(), behind.max_offset("t", 0)), (entry, 0));
     crash(behind);
     let behind = open(framed(b.path()));
