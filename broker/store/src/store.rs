@@ -36,7 +36,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, ReentrantMutex, RwLock};
 use smallvec::SmallVec;
 
 use self::open::RecoveredStore;
@@ -287,6 +287,9 @@ pub struct MessageStore {
     /// Locked while the log is synced, from reading `written` until `flushed` is raised. The log
     /// must not be cut meanwhile.
     flushing: Mutex<()>,
+    /// Locked while the log is given a new start. Background threads lock it from choosing a
+    /// segment until they have created or deleted it. Lock it before all others.
+    resetting: ReentrantMutex<()>,
     flush_mark: FlushMarkFile,
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
     /// data below it must be written again before it is synced ([`crate::recovery::flush_mark`]).
@@ -426,6 +429,7 @@ impl MessageStore {
             flush_wanted: WakeRequest::new(),
             flush_done: (Mutex::new(()), Condvar::new()),
             flushing: Mutex::new(()),
+            resetting: ReentrantMutex::new(()),
             flush_mark,
             inherited: AtomicU64::new(inherited),
             arrival_listeners: RwLock::new(Vec::new()),

@@ -238,6 +238,7 @@ impl MessageStore {
     /// itself.
     pub(super) fn prepare_round(&self) {
         loop {
+            let resetting = self.resetting.lock();
             let written = self.written();
             let prepared = self.prepared.load(Ordering::Relaxed);
             let from = match self.config.flush {
@@ -263,6 +264,7 @@ impl MessageStore {
             let Ok(segment) = self.log.ensure(from) else {
                 return;
             };
+            drop(resetting);
             let to = (from + PREPARE_STEP)
                 .min(segment.end())
                 .min(written + PREPARE_AHEAD);
@@ -341,6 +343,30 @@ mod tests {
     use super::*;
     use crate::clock::SystemClock;
     use crate::put::{PutMessage, TagsCode};
+
+    #[test]
+    fn no_file_is_prepared_for_a_log_that_was_given_up() {
+        const SIZE: u64 = 1 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = StoreConfig::new(dir.path());
+        config.segment_size = SIZE;
+        config.consume_queue_file_size = 20 * 100;
+        config.background_threads = false;
+        let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
+        std::thread::scope(|scope| {
+            let resets = scope.spawn(|| {
+                for start in (1..200).map(|n| n * 4 * SIZE) {
+                    store.truncate_to(store.log.min()).unwrap();
+                    store.start_at(start).unwrap();
+                    assert_eq!(store.log.min(), start);
+                }
+            });
+            while !resets.is_finished() {
+                store.prepared.store(0, Ordering::Relaxed);
+                store.prepare_round();
+            }
+        });
+    }
 
     #[test]
     fn what_arrives_while_offsets_are_saved_is_not_said_to_be_on_disk() {

@@ -456,6 +456,7 @@ impl MessageStore {
         self.close_gate();
         self.follow_log()?;
         self.drive();
+        let _resetting = self.resetting.lock();
         table.start_after(entry, position)?;
         self.truncate_to(self.log.min())?;
         self.start_at(position)?;

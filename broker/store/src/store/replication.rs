@@ -115,8 +115,10 @@ impl MessageStore {
     ///
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
+        let _resetting = self.resetting.lock();
         // Queues of a former log end too early. Only those that are loaded get their end corrected.
         self.queues.load_all()?;
+        let _flushing = self.flushing.lock();
         let _writer = self.writer.lock();
         let mut state = self.append.lock();
         if self.log.last_end() > self.log.min() && state.tail.position != self.log.min() {

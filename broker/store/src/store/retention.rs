@@ -193,7 +193,8 @@ impl MessageStore {
                     "the queues could not be synced"
                 );
             }
-            if !self.compact_frames()? {
+            let _resetting = self.resetting.lock();
+            if self.log.min() != first || !self.compact_frames()? {
                 break;
             }
             if !self.log.remove_first()? {
