@@ -7,11 +7,12 @@ use operator_core::api::{RocketCluster, ScaleInStep};
 use serde_json::json;
 
 use crate::kubernetes::{TestNamespace, condition, is_ready, wait_until};
+use crate::replicated::{block_pod_creation, unblock_pod_creation};
 use crate::scaling::{create, takes};
 use crate::scenarios::{NAMESRV, cluster};
 
 /// The claim of the only broker is deleted by mistake, and a change asks for a restart. The pod
-/// stays, and the commands in `Degraded` save all messages.
+/// stays, and the remedy in `Degraded` saves all messages.
 pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const CLAIM: &str = "data-demo-broker-0-0";
@@ -45,6 +46,7 @@ pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> R
     let stays = pod.uid().as_ref() == Some(&old) && is_ready(&pod);
     ensure!(stays, "{POD} was restarted");
 
+    block_pod_creation(&space).await?;
     let commands = message.split('`');
     let mut volume = None;
     for command in commands.filter_map(|text| text.strip_prefix("kubectl ")) {
@@ -55,6 +57,11 @@ pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> R
         space.kubectl(&arguments).await?;
     }
     let volume = volume.with_context(|| format!("no volume is named: {message}"))?;
+    let is_bound = "--for=jsonpath={.spec.claimRef.uid}";
+    space
+        .kubectl(&["wait", "pv", volume, is_bound, "--timeout=10m"])
+        .await?;
+    unblock_pod_creation(&space, "demo-broker-0").await?;
     space.wait_replaced(POD, &old).await?;
     space.wait_ready("demo").await?;
     clients.consume(NAMESRV, "saved", COUNT).await?;

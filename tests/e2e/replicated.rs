@@ -160,7 +160,7 @@ pub(crate) async fn block_pod_creation(space: &TestNamespace) -> Result<()> {
     .await
 }
 
-async fn unblock_pod_creation(space: &TestNamespace, stateful_set: &str) -> Result<()> {
+pub(crate) async fn unblock_pod_creation(space: &TestNamespace, stateful_set: &str) -> Result<()> {
     space
         .api::<ResourceQuota>()
         .delete("no-new-pods", &DeleteParams::default())

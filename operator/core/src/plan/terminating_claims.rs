@@ -73,7 +73,7 @@ pub(super) fn protect(
         refusals.push(RejectedSpecChange {
             reason: CLAIM_TERMINATING,
             message: format!(
-                "{verdict}. Remedy: to keep the volume, first run `kubectl patch pv {volume} -p '{RESERVE_VOLUME}'`. Then `kubectl delete pod {name}` starts the pod again: with this volume, or without the patch with an empty one"
+                "{verdict}. Remedy: to keep the volume, first run `kubectl patch pv {volume} -p '{RESERVE_VOLUME}'`, and block new pods until it is bound again, as in docs/operations.md. Then `kubectl delete pod {name}` starts the pod again: with this volume, or without the patch with an empty one"
             ),
         });
     }
