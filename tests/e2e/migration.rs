@@ -32,7 +32,7 @@ fn old_cluster(space: &TestNamespace) -> Value {
         ];
         json!({
             "name": name, "image": format!("{}/clients:dev", space.world.repository), "imagePullPolicy": "IfNotPresent",
-            "command": java, "args": arguments,
+            "command": java, "args": arguments, "resources": {"requests": {"cpu": "100m"}},
             "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
             "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}, {"name": "conf", "mountPath": "/rocketmq/conf"}],
         })
