@@ -2,8 +2,8 @@
 # Runs the project's tests, in two tiers.
 #
 #   ./test.sh           unit, integration and simulation tests: only Rust, no root, installs nothing
-#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, instruction counts, Kubernetes
-#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, cost, e2e
+#   ./test.sh system    lints, more simulated histories, a full disk, stock clients, Kubernetes, instruction counts
+#   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, e2e, cost
 #
 # The system tier installs what it needs, and lists what this machine could not run; with CI=true
 # that is a failure. Caches (cargo's target directory, Kubernetes, clients) are outside the
@@ -19,9 +19,9 @@ mkdir -p "$cache"
 stages=()
 for stage in "${@:-unit}"; do
   case $stage in
-    system) stages+=(lint seeds disk clients cost e2e) ;;
+    system) stages+=(lint seeds disk clients e2e cost) ;;
     unit | lint | seeds | disk | clients | e2e | cost) stages+=("$stage") ;;
-    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, cost, e2e)" >&2; exit 2 ;;
+    *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, e2e, cost)" >&2; exit 2 ;;
   esac
 done
 
@@ -61,7 +61,6 @@ may_install() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }
 runs() { case " ${stages[*]} " in *" $1 "*) [ -z "$(lacks "$1")" ] ;; *) return 1 ;; esac; }
 
 # ---- background jobs: downloads and builds for later stages run at a low priority, and use the time in which tests wait.
-# No build runs beside Kubernetes, whose pods are in other control groups, where that priority does not count.
 beside=$(mktemp -d)
 in_memory=/dev/shm/rocketcluster-${beside##*/}
 stop() { # stops background jobs with all their processes
@@ -71,12 +70,17 @@ stop() { # stops background jobs with all their processes
 }
 trap stop EXIT
 trap 'exit 130' INT TERM
-begin() { # begin NAME: runs the function of this name in the background, but only once
+job() { # job NAME: the body of a background job, in a session of its own
+  # Against other sessions and against pods, only the nice value of the autogroup counts: see sched(7).
+  { nice >/proc/self/autogroup; } 2>/dev/null
+  "$1"
+  echo $? >"$beside/$1.code"
+}
+begin() { # begin NAME [NICE]: runs the function of this name in the background, but only once
   [ ! -e "$beside/$1.log" ] || return 0
   printf '\n==> in the background: %s\n' "$1"
-  set -m # a process group of its own
-  ( renice -n 10 $BASHPID >/dev/null; "$1"; echo $? >"$beside/$1.code" ) >"$beside/$1.log" 2>&1 </dev/null &
-  set +m
+  : >"$beside/$1.log"
+  setsid nice -n "${2:-19}" bash -uo pipefail -c "$(declare -p stages triple beside; declare -f); job $1" >"$beside/$1.log" 2>&1 </dev/null &
   echo $! >"$beside/$1.pid"
 }
 result() { # result NAME: prints the output of a background job until it ends, and returns its result
@@ -130,12 +134,13 @@ with_programs() {
     ready=yes
     step "programs" result programs || ready=no
     step "what clients need" result fetched || ready=no
+    if [ "$ready" = yes ] && runs cost; then begin release_broker; fi
   fi
   export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
   [ "$ready" = yes ]
 }
 
-if runs clients || runs e2e; then begin fetched; fi
+if runs clients || runs e2e; then begin fetched 10; fi # before the builds, because it also waits for the network
 for stage in "${stages[@]}"; do
   lack=$(lacks "$stage")
   if [ -n "$lack" ]; then skip "$stage" "$lack"; continue; fi
@@ -160,10 +165,7 @@ for stage in "${stages[@]}"; do
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
-    clients)
-      with_programs || continue
-      if runs cost; then begin release_broker; fi
-      step "unmodified clients" tests/clients/run.sh ;;
+    clients) ! with_programs || step "unmodified clients" tests/clients/run.sh ;;
     e2e) ! with_programs || step "end to end on Kubernetes" tests/e2e/run.sh ;;
     cost) ! with_programs || step "instructions and system calls of a send" cost ;;
   esac

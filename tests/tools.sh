@@ -20,6 +20,12 @@ tool_package() {
   esac
 }
 
+# go_static build|install ARGUMENTS...: a static Go program. The tests' programs are idle most of the
+# time, so the flags only shorten the compilation; with equal flags they share compiled packages.
+go_static() {
+  CGO_ENABLED=0 GOGC=400 go "$1" -trimpath -buildvcs=false -gcflags='all=-l -dwarf=false' -ldflags '-s -w' "${@:2}"
+}
+
 use_tools() {
   local tool package prefix root=$ROCKETCLUSTER_CACHE/tools
   mkdir -p "$root"

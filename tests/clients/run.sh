@@ -20,7 +20,8 @@
 set -uo pipefail
 { # the shell reads this block completely before it runs it, so the file may be edited meanwhile
 cd "$(dirname "$0")" || exit 2
-cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
+. ../tools.sh
+cache=$ROCKETCLUSTER_CACHE
 out=$cache/clients
 prepare=
 [ "${1:-}" != prepare ] || { prepare=yes; shift; }
@@ -60,8 +61,8 @@ done
 has_agents() { has grpc-fifo || has grpc-lite; } # these parts use the 5.x clients of four languages
 if has_agents || has grpc-java || has grpc-restart || has grpc-dledger; then packages+=("grpc-java 5.2.2 grpc-java"); fi
 for p in "${packages[@]+"${packages[@]}"}"; do package $p || exit 1; done
-if has go || has dledger || has secured-go; then now "the Go client"; (cd go && go build -o "$out/go-clients" .) || { say "go build failed"; exit 1; }; fi
-if has_agents || has grpc-go; then now "the 5.x client for Go"; (cd grpc-go && go build -o "$out/grpc-go-clients" .) || { say "go build failed"; exit 1; }; fi
+if has go || has dledger || has secured-go; then now "the Go client"; (cd go && go_static build -o "$out/go-clients" .) || { say "go build failed"; exit 1; }; fi
+if has_agents || has grpc-go; then now "the 5.x client for Go"; (cd grpc-go && go_static build -o "$out/grpc-go-clients" .) || { say "go build failed"; exit 1; }; fi
 if has grpc-rust; then
   now "the 5.x client for Rust"
   cargo build --locked -q --manifest-path grpc-rust/Cargo.toml --target-dir "$out/grpc-rust-target" || { say "cargo could not build the client"; exit 1; }

@@ -3,17 +3,18 @@
 # the unmodified Java clients 4.9.8 and 5.3.3 with Client.java, the Go clients for remoting and for gRPC, Apache's servers 4.9.7, and versitygw, a server for S3. No base image, no shell; /pause keeps the pod alive for `kubectl exec`.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
+. "$here/../../tools.sh"
+cache=$ROCKETCLUSTER_CACHE
 repository=${REPOSITORY:-localhost/rocketcluster}
-hash=$( (cd "$here" && cat image.sh java/* go/* grpc/* ../cluster/images/pause/pause.c && java -version 2>&1 && go version && echo "$repository") | sha256sum | cut -c1-16)
+hash=$( (cd "$here" && cat image.sh ../../tools.sh java/* go/* grpc/* ../cluster/images/pause/pause.c && java -version 2>&1 && go version && echo "$repository") | sha256sum | cut -c1-16)
 out=$cache/e2e-clients-$hash/clients.tar
 if [ ! -s "$out" ]; then
   T=$(mktemp -d); trap 'rm -rf "$T"' EXIT
   r=$T/root; mkdir -p "$r/java/classes" "$r/tmp" "$r/etc"
   gcc -Os -static -s -o "$r/pause" "$here/../cluster/images/pause/pause.c"
-  (cd "$here/go" && CGO_ENABLED=0 go build -trimpath -ldflags '-s -w' -o "$r/go-client" .)
-  (cd "$here/grpc" && CGO_ENABLED=0 go build -trimpath -ldflags '-s -w' -o "$r/grpc-client" .)
-  GOBIN=$r CGO_ENABLED=0 go install -trimpath -ldflags '-s -w' github.com/versity/versitygw/cmd/versitygw@v1.8.0
+  (cd "$here/go" && go_static build -o "$r/go-client" .)
+  (cd "$here/grpc" && go_static build -o "$r/grpc-client" .)
+  GOBIN=$r go_static install github.com/versity/versitygw/cmd/versitygw@v1.8.0
   for v in 4.9.8 5.3.3; do # clients do not need the JNI library of RocksDB
     mvn -q -B -f "$here/java/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies -Drocketmq.version=$v \
       -DoutputDirectory="$r/java/$v" -DincludeScope=runtime -DexcludeArtifactIds=rocketmq-rocksdb >&2

@@ -10,9 +10,7 @@ use_tools "${programs[@]}"
 if [ ! -e "$BIN/.complete" ]; then
   mkdir -p "$BIN"
   for program in "${programs[@]}"; do ln -sf "$(command -v "$program")" "$BIN/$program"; done
-  # The provisioner is idle most of the time, so these flags only shorten its compilation.
-  CGO_ENABLED=0 GOGC=400 go build -C "$here" -trimpath -buildvcs=false \
-    -gcflags='all=-l -dwarf=false' -ldflags '-s -w' -o "$BIN/volumes" .
+  (cd "$here" && go_static build -o "$BIN/volumes" .)
   touch "$BIN/.complete"
 fi
 echo "$BIN"
