@@ -10,12 +10,10 @@
 # repository. No step depends on the machine's speed.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 2
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
-export ROCKETCLUSTER_CACHE=$cache
+. tests/tools.sh
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0 # CI builds everything once, so incremental data would only fill the disk
 [ -z "${ROCKETCLUSTER_SEED:-}" ] || export PROPTEST_RNG_SEED=$ROCKETCLUSTER_SEED
-mkdir -p "$cache"
+mkdir -p "$ROCKETCLUSTER_CACHE"
 stages=()
 for stage in "${@:-unit}"; do
   case $stage in
@@ -24,6 +22,7 @@ for stage in "${@:-unit}"; do
     *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, e2e, cost)" >&2; exit 2 ;;
   esac
 done
+use_target_dir . || exit 2
 
 passed=() failed=() skipped=()
 step() { # step NAME COMMAND...: runs a command, notes the result, and continues
@@ -92,7 +91,7 @@ result() { # result NAME: prints the output of a background job until it ends, a
 
 unit_tests() { # also writes the time of each test to a file, slowest first
   # With this variable, the test programs of a stable toolchain accept --report-time.
-  local runner='"env", "RUSTC_BOOTSTRAP=1"' times=$cache/test-times.txt code
+  local runner='"env", "RUSTC_BOOTSTRAP=1"' times=$ROCKETCLUSTER_CACHE/test-times.txt code
   # Stores go into memory where there is room and programs may run: one sync of a busy disk can take seconds.
   if mkdir -m 700 "$in_memory" 2>/dev/null && [ "$(df -Pk "$in_memory" | awk 'NR == 2 { print $4 }')" -ge $((4 << 20)) ] &&
     install -m 700 /dev/null "$in_memory/probe" && "$in_memory/probe" 2>/dev/null; then

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Sourced by scripts that need third-party programs. `use_tools NAME...` puts the pinned versions on
-# the PATH, and first installs missing ones from conda-forge into the cache.
+# Sourced by scripts that use the cache. `use_tools NAME...` puts the pinned versions of third-party
+# programs on the PATH, and first installs missing ones from conda-forge into the cache.
 export ROCKETCLUSTER_CACHE=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
 
 tool_package() {
@@ -24,6 +24,24 @@ tool_package() {
 # time, so the flags only shorten the compilation; with equal flags they share compiled packages.
 go_static() {
   CGO_ENABLED=0 GOGC=400 go "$1" -trimpath -buildvcs=false -gcflags='all=-l -dwarf=false' -ldflags '-s -w' "${@:2}"
+}
+
+# use_target_dir CHECKOUT: unless CARGO_TARGET_DIR is set, selects the one in the cache, where checkouts
+# share compiled dependencies. Cargo compares only relative paths and modification times, so it would
+# reuse the workspace's own crates from another checkout, too. These are removed.
+use_target_dir() {
+  [ -z "${CARGO_TARGET_DIR:-}" ] || return 0
+  export CARGO_TARGET_DIR=$ROCKETCLUSTER_CACHE/target
+  (
+    cd "$1" || exit
+    last_checkout=$ROCKETCLUSTER_CACHE/last-checkout
+    [ "$(cat "$last_checkout" 2>/dev/null)" != "$(pwd -P)" ] || exit 0
+    for profile in dev system release; do
+      cargo clean --quiet --locked --workspace --profile "$profile" || exit
+      cargo clean --quiet --locked --workspace --profile "$profile" --target host-tuple || exit
+    done
+    mkdir -p "$ROCKETCLUSTER_CACHE" && pwd -P >"$last_checkout"
+  )
 }
 
 use_tools() {

@@ -10,8 +10,7 @@
 # E2E_KEEP           keep the namespaces and the cluster at the end
 set -euo pipefail
 e2e=$(cd "$(dirname "$0")" && pwd)
-export ROCKETCLUSTER_CACHE=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$ROCKETCLUSTER_CACHE/target}
+. "$e2e/../tools.sh"
 export REPOSITORY=${REPOSITORY:-localhost/rocketcluster} TAG=${TAG:-dev} NODES=${NODES:-3}
 say() { printf '[%4d s] %s\n' "$SECONDS" "$*"; }
 
@@ -35,6 +34,7 @@ prepare() {
 if [ "${1:-}" = prepare ]; then prepare; exit; fi
 exec 8>"$ROCKETCLUSTER_CACHE/e2e.lock" # only one run at a time, because a machine can have only one such cluster
 flock -n 8 || { say "waiting for another run"; flock 8; }
+use_target_dir "$e2e/../.."
 
 cluster=
 finish() { # always stops the cluster

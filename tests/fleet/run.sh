@@ -12,8 +12,8 @@
 set -euo pipefail
 fleet=$(cd "$(dirname "$0")" && pwd)
 root=$fleet/../..
-cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
+. "$root/tests/tools.sh"
+use_target_dir "$root"
 if [ -z "${FLEET_ALONE:-}" ]; then
   triple=$(uname -m)-unknown-linux-gnu
   build() { (cd "$root" && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile system --locked --target "$triple" "$@"); }
