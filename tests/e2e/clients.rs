@@ -293,7 +293,7 @@ impl ClientPod {
             name: name.to_owned(),
             start_ms: 0,
         }
-        .end()
+        .final_report()
         .await
     }
 }
@@ -380,6 +380,15 @@ impl RunningTraffic {
     /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if
     /// one is missing.
     pub(crate) async fn end(mut self) -> Result<TrafficReport> {
+        // kubectl closes stdin under the write deadline of its last write, so renew that deadline:
+        // see findings/kubectl-exec-stale-write-deadline.sh. The client ignores the space. If the
+        // client has exited, its output says why.
+        let stdin = self.child.stdin.as_mut().context("its input")?;
+        let _ = stdin.write_all(b" ").await;
+        self.final_report().await
+    }
+
+    async fn final_report(mut self) -> Result<TrafficReport> {
         drop(self.child.stdin.take());
         let line = self.line_with("{").await?;
         let report = self.parse_report(&line)?;
