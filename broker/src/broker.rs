@@ -93,7 +93,7 @@ pub enum BrokerStartError {
     /// A file below `config` cannot be read.
     #[error(transparent)]
     ConfigFile(#[from] config_file::ConfigFileError),
-    /// The log has state records of a newer version.
+    /// The log has state records of a format that this version does not read.
     #[error(transparent)]
     StateLog(#[from] StateRecordError),
     /// The dledger member cannot start.
@@ -823,12 +823,11 @@ fn load_state_log(
     }));
     let (log, tables) = (&state.state_log, &state.metadata);
     let catch_up = || match log.catch_up() {
-        Err(error @ StateRecordError::NewerVersion(_)) => Err(error),
-        Err(error) => {
+        Err(error @ StateRecordError::Damaged) => {
             tracing::error!(%error, "topics, groups and offsets are read from their files");
             Ok(())
         }
-        Ok(()) => Ok(()),
+        result => result,
     };
     if !tables.agreement.is_shared() {
         let settings = &state.node.settings;

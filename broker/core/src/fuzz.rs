@@ -4,7 +4,7 @@
 use crate::pop::handle::ReceiptHandle;
 use crate::pop::queue::QueuePopLeases;
 use crate::pop::record;
-use crate::pop::record::PopLeaseRecordWriter;
+use crate::pop::record::{PopLeaseEntry, PopLeaseRecordWriter};
 
 /// A text that is a receipt handle is written in the same form again.
 pub fn receipt_handle(bytes: &[u8]) {
@@ -18,29 +18,36 @@ pub fn receipt_handle(bytes: &[u8]) {
 
 /// What a record of leases contains can be carried out, and is written in the same form again.
 pub fn leases(bytes: &[u8]) {
-    let (mut queue, mut writer, mut changes) = (
+    let (mut queue, mut writer, mut entries) = (
         QueuePopLeases::default(),
         PopLeaseRecordWriter::default(),
         Vec::new(),
     );
-    let whole = record::read(bytes, |group, topic, id, change| {
-        queue.apply(&change);
-        writer.push(group, topic, id, &change);
-        changes.push((group.to_owned(), topic.to_owned(), id, change));
+    let whole = record::read(bytes, |entry| {
+        match &entry {
+            PopLeaseEntry::Change {
+                group,
+                topic,
+                queue: id,
+                change,
+            } => {
+                queue.apply(change);
+                writer.push(group, topic, *id, change);
+            }
+            PopLeaseEntry::GroupCleared(group) => writer.push_group_cleared(group),
+        }
+        entries.push(entry);
     });
     let _ = (
         queue.committable_offset(),
         queue.messages(),
         queue.expired(i64::MAX, 99),
     );
-    if whole.is_err() || changes.is_empty() {
+    if whole.is_err() || entries.is_empty() {
         return;
     }
-    let mut again = changes.into_iter();
-    let read = record::read(writer.body(), |group, topic, id, change| {
-        let change = (group.to_owned(), topic.to_owned(), id, change);
-        assert_eq!(again.next(), Some(change));
-    });
+    let mut again = entries.into_iter();
+    let read = record::read(writer.body(), |entry| assert_eq!(again.next(), Some(entry)));
     assert!(read.is_ok() && again.next().is_none());
 }
 
@@ -49,7 +56,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// The beginning of a list: its version, and that names follow.
-    const BEGIN: [u8; 2] = [1, 1];
+    const BEGIN: [u8; 2] = [2, 1];
 
     proptest! {
         #[test]

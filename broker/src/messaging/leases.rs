@@ -12,7 +12,7 @@ use broker_core::metadata::topic::LEASE_TOPIC;
 use broker_core::pop::handle::ReceiptHandle;
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
 use broker_core::pop::record::PopLeaseRecordWriter;
-use broker_core::pop::{ALL_LITE_TOPICS, PopQueueId, PopTopicKind};
+use broker_core::pop::{PopQueueId, PopTopicKind};
 use bytes::Bytes;
 use protocol::message::MessageRecordView;
 use protocol::{lite, response_code};
@@ -384,28 +384,12 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
 
 /// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
 pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
+    broker.leases.remove_queues(|group, _, _| group == deleted);
     let mut writer = PopLeaseRecordWriter::default();
-    broker.leases.remove_queues(|group, topic, id| {
-        if group == deleted && !topic.starts_with(ALL_LITE_TOPICS) {
-            writer.push(group, topic, id, &PopLeaseChange::CLEARED);
-        }
-        group == deleted
-    });
-    // Idle queues are forgotten, but a new master may still read their records.
-    if broker.store.max_offset(LEASE_TOPIC, 0) > 0 {
-        writer.push(
-            deleted,
-            ALL_LITE_TOPICS,
-            PopQueueId::LITE,
-            &PopLeaseChange::CLEARED,
-        );
-        let (offsets, source) = (&broker.metadata.offsets, PopTopicKind::Topic);
-        for topic in offsets.topics_of_group(deleted) {
-            for id in offsets.offsets(deleted, &topic).unwrap_or_default().keys() {
-                let queue = PopQueueId { source, id: *id };
-                writer.push(deleted, &topic, queue, &PopLeaseChange::CLEARED);
-            }
-        }
+    // Idle queues are not in the table, but a new master may still read their records.
+    let queue = broker.store.find_queue(LEASE_TOPIC, 0);
+    if queue.is_some_and(|queue| queue.end_offset() > 0) {
+        writer.push_group_cleared(deleted);
     }
     store(broker, &mut writer)?;
     broker.store.drive();

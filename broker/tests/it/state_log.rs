@@ -204,7 +204,12 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_of_a_newer_version_ends_the_start_and_changes_nothing() {
+async fn a_record_of_another_format_ends_the_start_and_changes_nothing() {
+    assert_start_is_refused(b"\x03", "start the newer version").await;
+    assert_start_is_refused(b"\x01", "start with an empty store").await;
+}
+
+async fn assert_start_is_refused(body: &[u8], remedy: &str) {
     let first = TestBroker::start().await;
     consume(&first.admin, 1).await;
     let state = Arc::clone(&first.broker.state);
@@ -218,7 +223,7 @@ async fn a_record_of_a_newer_version_ends_the_start_and_changes_nothing() {
         store_host: state.node.store_host(),
         reconsume_times: 0,
         prepared_transaction_offset: 0,
-        body: b"\x02",
+        body,
         properties: b"",
         tags_code: TagsCode::Hash(0),
         unique_key: "",
@@ -231,7 +236,7 @@ async fn a_record_of_a_newer_version_ends_the_start_and_changes_nothing() {
 
     let settings = BrokerSettings::new(state.node.settings.raw.clone()).unwrap();
     let error = Broker::start(settings).await.unwrap_err().to_string();
-    assert!(error.contains("start the newer version"), "{error}");
+    assert!(error.contains(remedy), "{error}");
     assert_eq!(fs::read(&file).unwrap(), before);
 }
 

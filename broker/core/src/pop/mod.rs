@@ -24,10 +24,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use tokio::sync::watch;
 
-use self::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
-
-/// A change with this name in the place of the topic clears the group's leases in all lite topics.
-pub const ALL_LITE_TOPICS: &str = protocol::lite::QUEUE_PREFIX;
+use self::queue::{PopBatchId, PopLeaseHolder, QueuePopLeases};
+use self::record::PopLeaseEntry;
 
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -152,20 +150,20 @@ impl PopLeaseTableLoader {
         body: &[u8],
         mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
     ) -> Result<(), record::MalformedPopLeaseRecord> {
-        record::read(body, |group, topic, queue, change| {
-            if topic == ALL_LITE_TOPICS {
-                self.0
-                    .retain(|(of, topic), _| **of != *group || !topic.starts_with(ALL_LITE_TOPICS));
-                return;
+        record::read(body, |entry| match entry {
+            PopLeaseEntry::GroupCleared(cleared) => {
+                self.0.retain(|(group, _), _| **group != *cleared)
             }
-            if !applies(group, topic, queue) {
-                return;
-            }
-            let queues = self.0.entry((group.into(), topic.into())).or_default();
-            if change == PopLeaseChange::CLEARED {
-                queues.remove(&queue);
-            } else {
-                queues.entry(queue).or_default().apply(&change);
+            PopLeaseEntry::Change {
+                group,
+                topic,
+                queue,
+                change,
+            } => {
+                if applies(group, topic, queue) {
+                    let queues = self.0.entry((group.into(), topic.into())).or_default();
+                    queues.entry(queue).or_default().apply(&change);
+                }
             }
         })
     }

@@ -133,11 +133,6 @@ pub enum PopLeaseChange {
     },
 }
 
-impl PopLeaseChange {
-    /// Leaves a queue as if nobody had popped from it.
-    pub const CLEARED: Self = Self::Restarted { next: 0 };
-}
-
 /// What an ordered queue has for a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderedPopDecision {

@@ -1,24 +1,22 @@
-//! The body of a record in the topic of the leases: a list of changes.
+//! The body of a record in the topic of the leases: a version byte, then a list of entries.
 //!
-//! | Field | Bytes |
+//! | Field of an entry | Bytes |
 //! |---|---|
-//! | version, 1 | 1 |
-//! | then for each change: 1 if names follow, 0 if they are those of the change before | 1 |
-//! | length of the group's name, the name, length of the topic's name, the name | 2, n, 2, n |
+//! | type: 0 change with the names of the change before, 1 change with names, 2 group cleared | 1 |
+//! | type 1, 2: length of the group's name, the name. Type 2 ends here | 2, n |
+//! | type 1: length of the topic's name, the name | 2, n |
 //! | source: 0 topic, 1 or 2 retry topic | 1 |
 //! | queue id | 4 |
-//! | kind: 0 restarted, 1 leased, 2 leased in order, 3 released | 1 |
-//! | 0: next | 8 |
-//! | 1, 2: start, pop time, until, open, next | 8, 8, 8, 4, 8 |
-//! | 1, 2: number of distances, each distance | 1, 4 |
-//! | 2: number of repeats, each one; length of the attempt, its text | 1, 2, 1, n |
-//! | 3: start, pop time, messages | 8, 8, 4 |
+//! | kind: 0 restarted, 1 leased, 2 released | 1 |
+//! | restarted: next | 8 |
+//! | released: start, pop time, messages | 8, 8, 4 |
+//! | leased: flags (1 ordered, 2 suspended, 4 has a holder) | 1 |
+//! | leased: start, pop time, until, open, next | 8, 8, 8, 4, 8 |
+//! | leased: number of distances, each distance | 1, 4 |
+//! | ordered: number of repeats, each one; length of the attempt, its text | 1, 2, 1, n |
+//! | has a holder: the holder | 8 |
 //!
 //! Numbers are big-endian.
-//!
-//! The holder of a batch is written before it, as a change of kind 3 without messages whose start
-//! is the holder. Its pop time is 1 if the batch is suspended. Earlier versions refuse a record
-//! with an unknown kind, but this changes nothing for them.
 
 use std::num::NonZeroU64;
 
@@ -27,14 +25,47 @@ use super::queue::{
 };
 use super::{PopQueueId, PopTopicKind};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
+
+mod entry_type {
+    pub(super) const SAME_NAMES: u8 = 0;
+    pub(super) const NEW_NAMES: u8 = 1;
+    pub(super) const GROUP_CLEARED: u8 = 2;
+}
+
+mod kind {
+    pub(super) const RESTARTED: u8 = 0;
+    pub(super) const LEASED: u8 = 1;
+    pub(super) const RELEASED: u8 = 2;
+}
+
+mod flag {
+    pub(super) const ORDERED: u8 = 1;
+    pub(super) const SUSPENDED: u8 = 2;
+    pub(super) const HAS_HOLDER: u8 = 4;
+    pub(super) const ALL: u8 = ORDERED | SUSPENDED | HAS_HOLDER;
+}
+
+/// An entry of a record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PopLeaseEntry<'a> {
+    /// A change of one queue's leases.
+    Change {
+        group: &'a str,
+        topic: &'a str,
+        queue: PopQueueId,
+        change: PopLeaseChange,
+    },
+    /// All earlier entries of this group are void.
+    GroupCleared(&'a str),
+}
 
 /// The bytes are not such a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a list of leases")]
 pub struct MalformedPopLeaseRecord;
 
-/// Writes a list of changes.
+/// Writes the body of a record.
 #[derive(Debug, Default)]
 pub struct PopLeaseRecordWriter {
     body: Vec<u8>,
@@ -59,32 +90,19 @@ impl PopLeaseRecordWriter {
         std::mem::take(&mut self.body)
     }
 
-    /// Appends a change.
+    /// Appends [`PopLeaseEntry::GroupCleared`].
+    pub fn push_group_cleared(&mut self, group: &str) {
+        self.begin_entry(entry_type::GROUP_CLEARED);
+        self.text(group);
+    }
+
+    /// Appends [`PopLeaseEntry::Change`].
     pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &PopLeaseChange) {
-        if let PopLeaseChange::Leased { batch, .. } = change
-            && (batch.holder.is_some() || batch.is_suspended)
-        {
-            let id = PopBatchId {
-                start: batch
-                    .holder
-                    .map_or(0, |holder| holder.0.get().cast_signed()),
-                pop_time: batch.is_suspended.into(),
-            };
-            self.push(
-                group,
-                topic,
-                queue,
-                &PopLeaseChange::Released { id, messages: 0 },
-            );
-        }
-        if self.body.is_empty() {
-            self.body.push(VERSION);
-        }
         let is_same = |(g, t): &(Box<str>, Box<str>)| **g == *group && **t == *topic;
         if self.last.as_ref().is_some_and(is_same) {
-            self.body.push(0);
+            self.begin_entry(entry_type::SAME_NAMES);
         } else {
-            self.body.push(1);
+            self.begin_entry(entry_type::NEW_NAMES);
             self.text(group);
             self.text(topic);
             self.last = Some((group.into(), topic.into()));
@@ -93,11 +111,14 @@ impl PopLeaseRecordWriter {
         self.put(&queue.id.to_be_bytes());
         match change {
             PopLeaseChange::Restarted { next } => {
-                self.body.push(0);
+                self.body.push(kind::RESTARTED);
                 self.put(&next.to_be_bytes());
             }
             PopLeaseChange::Leased { id, batch, next } => {
-                self.body.push(if batch.order.is_some() { 2 } else { 1 });
+                let flags = (u8::from(batch.order.is_some()) * flag::ORDERED)
+                    | (u8::from(batch.is_suspended) * flag::SUSPENDED)
+                    | (u8::from(batch.holder.is_some()) * flag::HAS_HOLDER);
+                self.put(&[kind::LEASED, flags]);
                 self.id(*id);
                 self.put(&batch.until.to_be_bytes());
                 self.put(&batch.open.to_be_bytes());
@@ -117,13 +138,23 @@ impl PopLeaseRecordWriter {
                     self.body.push(attempt);
                     self.put(&order.attempt.as_bytes()[..attempt.into()]);
                 }
+                if let Some(holder) = batch.holder {
+                    self.put(&holder.0.get().to_be_bytes());
+                }
             }
             PopLeaseChange::Released { id, messages } => {
-                self.body.push(3);
+                self.body.push(kind::RELEASED);
                 self.id(*id);
                 self.put(&messages.to_be_bytes());
             }
         }
+    }
+
+    fn begin_entry(&mut self, entry_type: u8) {
+        if self.body.is_empty() {
+            self.body.push(VERSION);
+        }
+        self.body.push(entry_type);
     }
 
     fn put(&mut self, bytes: &[u8]) {
@@ -148,21 +179,29 @@ fn count(entries: usize) -> u8 {
     entries as u8
 }
 
-/// Reads a list of changes. `take` gets the group, the topic, the queue and the change.
-pub fn read(
-    body: &[u8],
-    mut take: impl FnMut(&str, &str, PopQueueId, PopLeaseChange),
+/// Calls `each` with the entries of a record, in their order.
+///
+/// # Errors
+///
+/// At the first entry that cannot be read.
+pub fn read<'a>(
+    body: &'a [u8],
+    mut each: impl FnMut(PopLeaseEntry<'a>),
 ) -> Result<(), MalformedPopLeaseRecord> {
     let mut fields = PopLeaseRecordReader(body);
     if fields.byte()? != VERSION {
         return Err(MalformedPopLeaseRecord);
     }
     let (mut group, mut topic) = ("", "");
-    let mut prefix = None;
     while !fields.0.is_empty() {
-        if fields.byte()? == 1 {
-            group = fields.name()?;
-            topic = fields.name()?;
+        match fields.byte()? {
+            entry_type::SAME_NAMES => {}
+            entry_type::NEW_NAMES => (group, topic) = (fields.name()?, fields.name()?),
+            entry_type::GROUP_CLEARED => {
+                each(PopLeaseEntry::GroupCleared(fields.name()?));
+                continue;
+            }
+            _ => return Err(MalformedPopLeaseRecord),
         }
         let source = match fields.byte()? {
             0 => PopTopicKind::Topic,
@@ -172,20 +211,22 @@ pub fn read(
         };
         let id = i32::from_be_bytes(fields.array()?);
         let change = match fields.byte()? {
-            0 => PopLeaseChange::Restarted {
+            kind::RESTARTED => PopLeaseChange::Restarted {
                 next: fields.long()?,
             },
-            kind @ (1 | 2) => fields.leased(kind == 2, prefix.take())?,
-            3 => PopLeaseChange::Released {
+            kind::LEASED => fields.leased()?,
+            kind::RELEASED => PopLeaseChange::Released {
                 id: fields.id()?,
                 messages: u32::from_be_bytes(fields.array()?),
             },
             _ => return Err(MalformedPopLeaseRecord),
         };
-        match change {
-            PopLeaseChange::Released { id, messages: 0 } => prefix = Some(id),
-            change => take(group, topic, PopQueueId { source, id }, change),
-        }
+        each(PopLeaseEntry::Change {
+            group,
+            topic,
+            queue: PopQueueId { source, id },
+            change,
+        });
     }
     Ok(())
 }
@@ -239,18 +280,14 @@ impl<'a> PopLeaseRecordReader<'a> {
         (0..count).map(|_| entry(self)).collect()
     }
 
-    /// `prefix` is the id in the change without messages before this one.
-    fn leased(
-        &mut self,
-        is_ordered: bool,
-        prefix: Option<PopBatchId>,
-    ) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
+    fn leased(&mut self) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
+        let flags = self.byte()?;
         let id = self.id()?;
         let until = self.long()?;
         let open = u32::from_be_bytes(self.array()?);
         let next = self.long()?;
         let distances = self.list(|fields| fields.array().map(u32::from_be_bytes))?;
-        let order = if is_ordered {
+        let order = if flags & flag::ORDERED != 0 {
             let repeats = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
             let length = self.byte()?;
             let attempt = self.text(length.into())?.into();
@@ -258,9 +295,15 @@ impl<'a> PopLeaseRecordReader<'a> {
         } else {
             None
         };
+        let holder = if flags & flag::HAS_HOLDER != 0 {
+            let holder = NonZeroU64::new(u64::from_be_bytes(self.array()?));
+            Some(PopLeaseHolder(holder.ok_or(MalformedPopLeaseRecord)?))
+        } else {
+            None
+        };
         // Offsets near the highest number could not be added up.
         let fits = (0..=i64::MAX / 2).contains(&id.start) && open != 0;
-        if !fits {
+        if !fits || flags & !flag::ALL != 0 {
             return Err(MalformedPopLeaseRecord);
         }
         let batch = LeasedPopBatch {
@@ -268,10 +311,8 @@ impl<'a> PopLeaseRecordReader<'a> {
             open,
             distances,
             order,
-            holder: prefix
-                .and_then(|id| NonZeroU64::new(id.start.cast_unsigned()))
-                .map(PopLeaseHolder),
-            is_suspended: prefix.is_some_and(|id| id.pop_time == 1),
+            holder,
+            is_suspended: flags & flag::SUSPENDED != 0,
         };
         Ok(PopLeaseChange::Leased { id, batch, next })
     }

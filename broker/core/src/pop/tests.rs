@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::queue::*;
-use super::record::{MalformedPopLeaseRecord, PopLeaseRecordWriter, read};
+use super::record::{MalformedPopLeaseRecord, PopLeaseEntry, PopLeaseRecordWriter, read};
 use super::*;
 
 const TOPIC: PopQueueId = PopQueueId {
@@ -178,7 +178,23 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             TOPIC,
             PopLeaseChange::Leased {
                 id,
-                batch: batch(&[7, 8], Some(order)),
+                batch: LeasedPopBatch {
+                    holder: NonZeroU64::new(u64::MAX).map(PopLeaseHolder),
+                    ..batch(&[7, 8], Some(order))
+                },
+                next: 9,
+            },
+        ),
+        (
+            "G",
+            "U",
+            TOPIC,
+            PopLeaseChange::Leased {
+                id,
+                batch: LeasedPopBatch {
+                    is_suspended: true,
+                    ..batch(&[7], None)
+                },
                 next: 9,
             },
         ),
@@ -193,25 +209,33 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
     for (group, topic, queue, change) in &changes {
         writer.push(group, topic, *queue, change);
     }
+    writer.push_group_cleared("G");
     let body = writer.take();
     let mut found = Vec::new();
-    let whole = read(&body, |group, topic, queue, change| {
-        found.push((group.to_owned(), topic.to_owned(), queue, change));
+    assert_eq!(read(&body, |entry| found.push(entry)), Ok(()));
+    assert_eq!(found.pop(), Some(PopLeaseEntry::GroupCleared("G")));
+    let expected = changes.map(|(group, topic, queue, change)| PopLeaseEntry::Change {
+        group,
+        topic,
+        queue,
+        change,
     });
-    assert_eq!(whole, Ok(()));
-    let expected = changes.map(|(group, topic, q, c)| (group.to_owned(), topic.to_owned(), q, c));
     assert_eq!(found, expected);
     assert!(writer.is_empty());
     for cut in 1..body.len() {
         // Some cuts lie between two changes.
-        let _ = read(&body[..cut], |_, _, _, _| {});
+        let _ = read(&body[..cut], drop);
     }
-    assert_eq!(read(b"", |_, _, _, _| {}), Err(MalformedPopLeaseRecord));
+    assert_eq!(read(b"", drop), Err(MalformedPopLeaseRecord));
     for at in 0..body.len() {
         let mut damaged = body.clone();
         damaged[at] ^= 0x95;
         let mut queue = QueuePopLeases::default();
-        let _ = read(&damaged, |_, _, _, change| queue.apply(&change));
+        let _ = read(&damaged, |entry| {
+            if let PopLeaseEntry::Change { change, .. } = entry {
+                queue.apply(&change);
+            }
+        });
         let _ = (queue.committable_offset(), queue.expired(i64::MAX, 99));
     }
 }

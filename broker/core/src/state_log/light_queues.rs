@@ -4,58 +4,28 @@ use protocol::lite::parse_queue_name;
 use store::{LightQueueRemoval, PutError};
 
 use super::StateLog;
-use super::record::{
-    self, ITEMS_PER_ROW, LiteQueueRow, StateRecordEncoder, StateRecordKind, StateRow,
-};
-use crate::metadata::offset::ConsumerOffsetRow;
+use super::record::{self, LightQueueOffsets, StateRecordEncoder, StateRecordKind, StateRow};
 
 /// Limit of the names in one record of a removal. They are a property, which has 32 KiB at most.
 const MAX_REMOVED_BYTES: usize = 16 * 1024;
 
-/// Rows with the offsets of a group, or else with the ends, of some light queues of one parent.
-fn rows(group: Option<&str>, parent: &str, queues: Vec<(String, i64)>) -> Vec<StateRow> {
-    if parent.is_empty() {
-        // Earlier versions have these queues, too. They would empty one whose end they do not find.
-        let row = |(topic, offset)| match group {
-            Some(group) => StateRow::Offsets(ConsumerOffsetRow {
-                group: group.to_owned(),
-                topic,
-                queues: vec![(0, Some(offset))],
-                resets: Vec::new(),
-            }),
-            None => StateRow::of_queue_ends(topic, vec![(0, Some(offset))]),
-        };
-        return queues.into_iter().map(row).collect();
-    }
-    let row = |queues: &[(String, i64)]| {
-        StateRow::of_lite_queues(LiteQueueRow {
-            parent: parent.to_owned(),
-            group: group.map(str::to_owned),
-            queues: queues
-                .iter()
-                .filter_map(|(queue, offset)| Some((parse_queue_name(queue)?.1.into(), *offset)))
-                .collect(),
-        })
-    };
-    queues.chunks(ITEMS_PER_ROW).map(row).collect()
-}
-
-fn parent_of(queue: &str) -> &str {
-    parse_queue_name(queue).map_or("", |(parent, _)| parent)
-}
-
 impl StateLog {
     /// Adds the idle offsets and the ends of all light queues to a snapshot.
     pub(super) fn snapshot_light_queues(&self, out: &mut StateRecordEncoder) {
-        self.offsets
-            .visit_idle(|group, parent, page| out.extend(rows(Some(group), parent, page)));
+        self.offsets.visit_idle(|group, page| {
+            out.extend(LightQueueOffsets::chunks(&page).map(|offsets| {
+                let group = group.to_owned();
+                StateRow::LightQueueOffsets { group, offsets }
+            }));
+        });
         for parent in self.store.light_queue_parents() {
             for page in self.store.light_queue_pages(&parent) {
-                let ends = page
+                let ends: Vec<_> = page
                     .into_iter()
                     .filter(|(queue, _)| self.store.is_light_queue(queue))
-                    .map(|(queue, info)| (queue, info.end_offset));
-                out.extend(rows(None, &parent, ends.collect()));
+                    .map(|(queue, info)| (queue, info.end_offset))
+                    .collect();
+                out.extend(LightQueueOffsets::chunks(&ends).map(StateRow::LightQueueEnds));
             }
         }
     }
@@ -114,12 +84,8 @@ impl StateLog {
         self.offsets.remove_lite_queues(gone);
         self.write_changes(&mut inner)?;
         // Otherwise the ends in the last snapshot would bring the queues back, without messages.
-        let ends = gone
-            .chunk_by(|a, b| parent_of(a) == parent_of(b))
-            .flat_map(|queues| {
-                let ends = queues.iter().map(|queue| ((*queue).to_owned(), 0));
-                rows(None, parent_of(queues[0]), ends.collect())
-            });
-        self.write_rows(&mut inner, ends.collect()).map(drop)
+        let ends = Vec::from_iter(gone.iter().map(|queue| (queue, 0)));
+        let rows = LightQueueOffsets::chunks(&ends).map(StateRow::LightQueueEnds);
+        self.write_rows(&mut inner, rows.collect()).map(drop)
     }
 }

@@ -1,10 +1,12 @@
 //! The records of the state log, and what a sequence of them amounts to. Plain data without I/O.
 //!
 //! The body of a record is one byte with the version, then one [`StateRow`] in JSON on each line.
+//! A new kind of row either raises the version, or is wrapped in [`StateRow::Optional`].
 
 use std::collections::BTreeMap;
 
 use protocol::body::SetMessageRequestModeRequestBody;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use store::{LightQueueMap, TimerProgress};
 
@@ -14,7 +16,7 @@ use crate::lite::LiteSubscriptionRow;
 use crate::metadata::committer::MetadataChangeBatch;
 use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffsetTable};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// The body of a record that says nothing to the state.
 pub(super) const NO_ROWS: &[u8] = &[VERSION];
 /// Most queues or positions in one row, so that a long list can be split between records.
@@ -87,16 +89,16 @@ pub(super) enum StateRow {
     QueueEnds {
         topic: String,
         ends: Vec<(i32, Option<i64>)>,
-        /// See [`StateRow::of_locks`].
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        locks: Vec<QueueLockRow>,
-        /// Subscriptions to lite topics, which are here for the same reason.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        lite: Option<LiteSubscriptionRow>,
-        /// See [`StateRow::of_lite_queues`].
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        lite_queues: Option<LiteQueueRow>,
     },
+    /// The next offsets of light queues; 0 for one that was removed.
+    LightQueueEnds(LightQueueOffsets),
+    /// Only in snapshots: a group's offsets on light queues.
+    LightQueueOffsets {
+        group: String,
+        offsets: LightQueueOffsets,
+    },
+    QueueLock(QueueLockRow),
+    LiteSubscriptions(LiteSubscriptionRow),
     /// The last row of a snapshot.
     SnapshotEnd {
         /// Queue offset of the snapshot's first record.
@@ -104,62 +106,47 @@ pub(super) enum StateRow {
         /// The queue ends are those of this position in the log, or later ones.
         position: u64,
     },
+    /// Wraps a row that a reader may skip if it does not know it. This version knows none.
+    #[serde(skip_serializing)]
+    Optional(IgnoredAny),
 }
 
-/// The offsets of a group, or else the ends, of some lite topics of one parent.
+/// An offset for each of some light queues. The common prefix of their names is stored once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LiteQueueRow {
-    pub(super) parent: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) group: Option<String>,
-    /// By the name of the lite topic. The end of one that was removed is 0.
-    pub(super) queues: Vec<(String, i64)>,
+pub(super) struct LightQueueOffsets {
+    prefix: String,
+    /// By the rest of the name.
+    queues: Vec<(String, i64)>,
 }
 
-impl StateRow {
-    pub(super) fn of_queue_ends(topic: String, ends: Vec<(i32, Option<i64>)>) -> Self {
-        Self::QueueEnds {
-            topic,
-            ends,
-            locks: Vec::new(),
-            lite: None,
-            lite_queues: None,
-        }
-    }
-
-    /// A row that older versions pass over, as [`Self::of_locks`].
-    pub(super) fn of_lite_queues(row: LiteQueueRow) -> Self {
-        Self::QueueEnds {
-            topic: String::new(),
-            ends: Vec::new(),
-            locks: Vec::new(),
-            lite: None,
-            lite_queues: Some(row),
-        }
-    }
-
-    /// Rows with locks of ordered consumers. Older versions refuse an unknown row, but pass over an
-    /// unknown field. So the locks are in a row that says nothing else.
-    pub(super) fn of_locks(locks: &[QueueLockRow]) -> impl Iterator<Item = Self> {
-        locks.iter().map(|lock| Self::QueueEnds {
-            topic: String::new(),
-            ends: Vec::new(),
-            locks: vec![lock.clone()],
-            lite: None,
-            lite_queues: None,
+impl LightQueueOffsets {
+    /// Splits offsets by full name into lists that fit into one row each.
+    pub(super) fn chunks<N: AsRef<str>>(queues: &[(N, i64)]) -> impl Iterator<Item = Self> {
+        queues.chunks(ITEMS_PER_ROW).map(|chunk| {
+            let mut prefix = chunk[0].0.as_ref().to_owned();
+            for (name, _) in chunk {
+                while !name.as_ref().starts_with(&prefix) {
+                    prefix.pop();
+                }
+            }
+            let queues = chunk
+                .iter()
+                .map(|(name, offset)| (name.as_ref()[prefix.len()..].to_owned(), *offset))
+                .collect();
+            Self { prefix, queues }
         })
     }
 
-    pub(super) fn of_lite_subscriptions(row: LiteSubscriptionRow) -> Self {
-        Self::QueueEnds {
-            topic: String::new(),
-            ends: Vec::new(),
-            locks: Vec::new(),
-            lite: Some(row),
-            lite_queues: None,
-        }
+    /// The offsets by full name.
+    fn iter(&self) -> impl Iterator<Item = (String, i64)> {
+        self.queues
+            .iter()
+            .map(|(rest, offset)| ([self.prefix.as_str(), rest].concat(), *offset))
+            .filter(|(name, _)| store::is_light_queue(name))
     }
+}
 
+impl StateRow {
     /// Whether this is a deletion or a reset. It ends what was committed to a slave before the
     /// slave had it.
     pub(super) fn is_barrier(&self) -> bool {
@@ -196,6 +183,11 @@ pub enum StateRecordError {
         "the log has state records of format {0}, and this broker reads only format {VERSION}: start the newer version that wrote them"
     )]
     NewerVersion(u8),
+    /// A build before the first release wrote it.
+    #[error(
+        "the log has state records of format {0}, which a build before 0.1.0 wrote and no release reads: start with an empty store"
+    )]
+    UnreleasedVersion(u8),
     /// It is not in the log any more, or damaged.
     #[error("a state record is missing or damaged")]
     Damaged,
@@ -246,8 +238,12 @@ pub(super) fn decode(body: &[u8]) -> Result<Vec<StateRow>, StateRecordError> {
     match body.split_first() {
         Some((&VERSION, lines)) => serde_json::Deserializer::from_slice(lines)
             .into_iter()
+            .filter(|row| !matches!(row, Ok(StateRow::Optional(_))))
             .collect::<Result<_, _>>()
             .map_err(|_| StateRecordError::Damaged),
+        Some((&version, _)) if (1..VERSION).contains(&version) => {
+            Err(StateRecordError::UnreleasedVersion(version))
+        }
         Some((&version, _)) if version > VERSION => Err(StateRecordError::NewerVersion(version)),
         _ => Err(StateRecordError::Damaged),
     }
@@ -379,37 +375,22 @@ impl StateUpdate {
                     .retain(|mode| mode.consumer_group != group);
                 self.deleted_groups.push((group, offsets));
             }
-            StateRow::QueueEnds {
-                topic,
-                ends,
-                locks,
-                lite,
-                lite_queues,
-            } => {
-                self.lite.extend(lite);
-                self.locks.extend(locks);
-                if let Some(row) = lite_queues {
-                    self.push_lite_queues(&row);
-                }
-                match ends[..] {
-                    [(0, Some(end))] if store::is_light_queue(&topic) => {
-                        *self.light_queue_ends.get_or_default(&topic) = end;
-                    }
-                    _ => self.queue_ends.entry(topic).or_default().extend(ends),
+            StateRow::QueueEnds { topic, ends } => {
+                self.queue_ends.entry(topic).or_default().extend(ends);
+            }
+            StateRow::LightQueueEnds(ends) => {
+                for (queue, end) in ends.iter() {
+                    *self.light_queue_ends.get_or_default(&queue) = end;
                 }
             }
-            StateRow::SnapshotEnd { .. } => {}
-        }
-    }
-
-    fn push_lite_queues(&mut self, row: &LiteQueueRow) {
-        for (name, offset) in &row.queues {
-            let queue = protocol::lite::queue_name(&row.parent, name);
-            match &row.group {
-                _ if !store::is_light_queue(&queue) => {}
-                Some(group) => self.offsets.push_light(group, &queue, *offset),
-                None => *self.light_queue_ends.get_or_default(&queue) = *offset,
+            StateRow::LightQueueOffsets { group, offsets } => {
+                for (queue, offset) in offsets.iter() {
+                    self.offsets.push_light(&group, &queue, offset);
+                }
             }
+            StateRow::QueueLock(row) => self.locks.push(row),
+            StateRow::LiteSubscriptions(row) => self.lite.push(row),
+            StateRow::SnapshotEnd { .. } | StateRow::Optional(_) => {}
         }
     }
 }
@@ -431,47 +412,63 @@ mod tests {
                 topic: "T".to_owned(),
                 position: None,
             },
+            StateRow::QueueLock(QueueLockRow {
+                group: "G".to_owned(),
+                queue: protocol::body::MessageQueue::new("T", "b", 1),
+                client_id: Some("c".to_owned()),
+            }),
+            StateRow::LightQueueEnds(
+                LightQueueOffsets::chunks(&[("%LMQ%$T$a", 3), ("%LMQ%$T$b", 0)])
+                    .next()
+                    .unwrap(),
+            ),
         ];
         let body = concat!(
-            "\u{1}",
+            "\u{2}",
             r#"{"offsets":{"group":"G","topic":"T","queues":[[0,5],[1,null]],"resets":[0]}}"#,
             "\n",
             r#"{"topicDeleted":{"topic":"T","position":null}}"#,
+            "\n",
+            r#"{"queueLock":{"group":"G","queue":{"brokerName":"b","queueId":1,"topic":"T"},"clientId":"c"}}"#,
+            "\n",
+            r#"{"lightQueueEnds":{"prefix":"%LMQ%$T$","queues":[["a",3],["b",0]]}}"#,
             "\n"
         );
         assert_eq!(encode(&rows, 1024), [body.as_bytes()]);
         assert_eq!(decode(body.as_bytes()).unwrap(), rows);
         let parts = encode(&rows, 1);
-        assert_eq!(decode(&parts[1]).unwrap(), rows[1..]);
+        assert_eq!(decode(&parts[1]).unwrap(), rows[1..2]);
     }
 
     #[test]
-    fn a_version_without_locks_reads_their_rows() {
-        #[derive(Debug, PartialEq, Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        enum OlderRow {
-            QueueEnds {
-                topic: String,
-                ends: Vec<(i32, Option<i64>)>,
-            },
-        }
-        let lock = QueueLockRow {
-            group: "G".to_owned(),
-            queue: protocol::body::MessageQueue::new("T", "b", 1),
-            client_id: Some("c".to_owned()),
-        };
-        let rows: Vec<StateRow> = StateRow::of_locks(&[lock]).collect();
-        let body = encode(&rows, 1024).concat();
-        assert_eq!(decode(&body).unwrap(), rows);
-        let OlderRow::QueueEnds { topic, ends } = serde_json::from_slice(&body[1..]).unwrap();
-        assert!(topic.is_empty() && ends.is_empty());
+    fn only_an_optional_row_may_be_unknown() {
+        let body = |row: &str| format!("\u{2}{row}\n{{\"delivered\":[7]}}\n");
+        assert_eq!(
+            decode(body(r#"{"optional":{"later":[1]}}"#).as_bytes()),
+            Ok(vec![StateRow::Delivered(vec![7])])
+        );
+        assert_eq!(
+            decode(body(r#"{"later":[1]}"#).as_bytes()),
+            Err(StateRecordError::Damaged)
+        );
     }
 
     #[test]
-    fn a_newer_format_is_told_from_damage() {
-        assert_eq!(decode(b"\x02{}"), Err(StateRecordError::NewerVersion(2)));
-        for damaged in [&b""[..], b"\x00", b"\x01{\"offsets\""] {
+    fn another_format_is_told_from_damage() {
+        assert_eq!(decode(b"\x03{}"), Err(StateRecordError::NewerVersion(3)));
+        assert_eq!(decode(b"\x01"), Err(StateRecordError::UnreleasedVersion(1)));
+        for damaged in [&b""[..], b"\x00", b"\x02{\"offsets\""] {
             assert_eq!(decode(damaged), Err(StateRecordError::Damaged));
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn light_queues_keep_their_names(
+            queues in proptest::collection::vec(("%LMQ%[$aäö]{1,4}", 0..9i64), 0..2 * ITEMS_PER_ROW),
+        ) {
+            let rows = Vec::from_iter(LightQueueOffsets::chunks(&queues));
+            assert_eq!(Vec::from_iter(rows.iter().flat_map(LightQueueOffsets::iter)), queues);
         }
     }
 }

@@ -274,8 +274,10 @@ impl StateLog {
         let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
         let mut rows = inner.progress.rows_since(&inner.logged_progress);
         rows.extend(offsets.iter().cloned().map(StateRow::Offsets));
-        rows.extend(locks.iter().flat_map(|(_, rows)| StateRow::of_locks(rows)));
-        rows.extend(lite.into_iter().map(StateRow::of_lite_subscriptions));
+        if let Some((_, locks)) = &locks {
+            rows.extend(locks.iter().cloned().map(StateRow::QueueLock));
+        }
+        rows.extend(lite.into_iter().map(StateRow::LiteSubscriptions));
         if let Err(error) = self.write_rows(inner, rows) {
             inner.needs_snapshot |= has_lite;
             if let Some((all, rows)) = &locks {
@@ -384,10 +386,10 @@ impl StateLog {
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
         rows.extend(offsets.into_iter().map(StateRow::Offsets));
         if let Some(locks) = self.locks.get() {
-            rows.extend(StateRow::of_locks(&locks.rows()));
+            rows.extend(locks.rows().into_iter().map(StateRow::QueueLock));
         }
         let lite = self.lite.snapshot_rows();
-        rows.extend(lite.into_iter().map(StateRow::of_lite_subscriptions));
+        rows.extend(lite.into_iter().map(StateRow::LiteSubscriptions));
         for (topic, queue_ids) in self.store.queues() {
             let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
             let ends: Vec<(i32, Option<i64>)> = queue_ids
@@ -395,7 +397,10 @@ impl StateLog {
                 .map(|id| (id, end(id)))
                 .filter(|(_, end)| *end != Some(0) && topic != STATE_TOPIC)
                 .collect();
-            let row = |ends: &[_]| StateRow::of_queue_ends(topic.clone(), ends.to_vec());
+            let row = |ends: &[_]| StateRow::QueueEnds {
+                topic: topic.clone(),
+                ends: ends.to_vec(),
+            };
             rows.extend(ends.chunks(ITEMS_PER_ROW).map(row));
         }
         let queue = self.store.find_queue(STATE_TOPIC, 0);

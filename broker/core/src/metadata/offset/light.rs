@@ -155,9 +155,9 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Calls `each` with a group, a parent topic (see [`LightQueueMap`]) and some of their idle
-    /// offsets by full name. Commits go on meanwhile; those offsets have cells afterwards.
-    pub(crate) fn visit_idle(&self, mut each: impl FnMut(&str, &str, Vec<(String, i64)>)) {
+    /// Calls `each` with a group and some of its idle offsets, by the full name of the queue.
+    /// Commits go on meanwhile; those offsets have cells afterwards.
+    pub(crate) fn visit_idle(&self, mut each: impl FnMut(&str, Vec<(String, i64)>)) {
         let mut keys = Vec::new();
         for (group, queues) in self.idle.read().iter() {
             keys.extend((queues.parents()).map(|parent| (group.clone(), parent.to_owned())));
@@ -172,7 +172,7 @@ impl ConsumerOffsetManager {
                         page.push((queue.to_owned(), *offset));
                     })
                 });
-                each(group, parent, page);
+                each(group, page);
             }
         }
     }
