@@ -102,7 +102,7 @@ async fn round(broker: &BrokerState, must_announce: &mut bool) -> bool {
                 Ok(table) => tables.push((group.as_str(), table)),
                 Err(error) => tracing::warn!(group, %error, "cannot read the queues of a group"),
             },
-            // Apache's broker, or an older one of ours.
+            // Apache's broker.
             Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => {}
             Ok(response) => {
                 let remark = response.remark;

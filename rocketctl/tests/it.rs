@@ -375,15 +375,6 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
     f.ok(&["down"]);
     up(3);
     gets_sends("broker-2");
-
-    // Older versions did not write this file, and their supervisors drain no group.
-    std::fs::remove_file(f.data().join("default/demo/groups.json")).unwrap();
-    let fewer = f.file("{mode: multi-master, nameServer: {replicas: 1}}");
-    let why = f.fails(1, &["up", "-f", fewer.to_str().unwrap()]);
-    assert!(why.contains("older rocketctl"), "{why}");
-    f.ok(&["down"]);
-    up(4);
-    gets_sends("broker-3");
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl BrokerMetadata {
         let name = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)?;
         let is_asking = |(group, _): &(&str, &str)| Some(*group) == asking;
         let popping = name.split_once('+').or_else(|| {
-            // Groups of an earlier version may share a topic.
+            // Groups in a store of Apache's broker may share a topic.
             let claims = || self.claims(topic);
             let own = claims().find(is_asking);
             let is_of_pulls =

@@ -188,8 +188,6 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
         .with_ext(MASTER_FLUSH_OFFSET, end)
         .with_ext(MASTER_ADDRESS, broker.node.address());
     let problem = match client.invoke(slave, request, END_ACTING_TIMEOUT).await {
-        // An older version of our broker does not know this request, and does not act either.
-        Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => return,
         Ok(response) if response.is_success() => {
             let escaped: Vec<Range<i64>> =
                 serde_json::from_slice(&response.body).unwrap_or_default();

@@ -19,8 +19,8 @@ use super::routes::RequestDispatchEntry;
 use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, access, pop, respond_inline};
 use crate::authorization::{Authorizer, Principal};
 use crate::messaging::forward::{
-    FLAG_FORWARDED, FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM,
-    MasterLink, MasterRequestHandler, RequestForwarder, is_poll,
+    FLAG_FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM, MasterLink,
+    MasterRequestHandler, RequestForwarder, is_poll,
 };
 use crate::messaging::subscription;
 use crate::request_error::busy;
@@ -69,9 +69,6 @@ pub(super) fn intercept(
     let header = &request.header;
     let sender_term = if header.flag & FLAG_FORWARDED != 0 {
         header.ext_get(MASTER_TERM).and_then(|t| t.parse().ok())
-    } else if policy == ForwardPolicy::AlsoWithFixedRoles {
-        // From a slave of an older version.
-        header.ext_get(FORWARDED).map(|_| u64::MAX)
     } else {
         None
     };

@@ -115,8 +115,8 @@ fn broker_fields(spec: &BrokerSpec) -> Value {
 }
 
 fn fingerprint(fields: &Value) -> String {
-    // Fields with a default that came later are here, too. Otherwise an upgrade would look like a
-    // change by the user.
+    // Defaults are left out. Otherwise an upgrade that adds a field would look like a change by the
+    // user.
     let defaults = json!({
         "broker": BrokerSpec::default(),
         "nameServer": NameServerSpec::default(),

@@ -948,7 +948,7 @@ const AUTHENTICATION_KEYS: [&str; 6] = [
 /// Keys of both files that `spec.security.tls` sets.
 const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
-/// Whoever set these keys before there was `spec.security` may keep them until this field is used.
+/// The keys of access control and TLS may be set only where `spec.security` does not set them.
 fn check_security(
     name: &str,
     spec: &RocketClusterSpec,

@@ -132,8 +132,8 @@ pub(super) async fn read(
         metadata::<NetworkPolicy>(context, cluster),
         list::<Service>(context, cluster),
         list::<StatefulSet>(context, cluster),
-        if_allowed(cluster, list::<Deployment>(context, cluster)),
-        if_allowed(cluster, metadata::<Ingress>(context, cluster)),
+        list::<Deployment>(context, cluster),
+        metadata::<Ingress>(context, cluster),
         list::<Pod>(context, cluster),
         claims(context, cluster),
     )?;
@@ -296,18 +296,6 @@ fn selector(cluster: &ValidatedClusterSpec) -> ListParams {
         "{LABEL_CLUSTER}={},{LABEL_MANAGED_BY}={MANAGED_BY}",
         cluster.name
     ))
-}
-
-/// Reads objects of the console. A new image may run with the permissions of an older chart, which
-/// had no console. That only matters to clusters that want one.
-async fn if_allowed<T: Default>(
-    cluster: &ValidatedClusterSpec,
-    read: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    match read.await {
-        Err(error) if cluster.console.is_none() && error.is_permanent() => Ok(T::default()),
-        other => other,
-    }
 }
 
 async fn list<K>(

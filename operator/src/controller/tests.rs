@@ -1977,19 +1977,6 @@ async fn a_console_comes_stays_as_it_is_and_goes_with_its_field() {
 }
 
 #[tokio::test]
-async fn an_operator_with_the_permissions_of_an_older_chart_goes_on() {
-    let (fake, context) = running(multi_master()).await;
-    fake.state().forbidden = ["deployments", "ingresses"].into();
-    reconcile_once(&fake, &context, "demo").await.unwrap();
-    fake.user_applies("demo", json!({"mode": "multi-master", "console": {}}));
-    let refused = reconcile_once(&fake, &context, "demo").await.unwrap_err();
-    assert!(
-        refused.to_string().contains("cannot get resource"),
-        "{refused}"
-    );
-}
-
-#[tokio::test]
 async fn an_ingress_that_is_refused_keeps_no_broker_from_its_restart() {
     let (fake, context) = running(multi_master()).await;
     let refusal = "admission webhook denied the request: host is in use";

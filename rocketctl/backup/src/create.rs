@@ -9,7 +9,7 @@ use store::{CommitLogExtent, ReadOnlyCommitLog};
 
 use crate::manifest::{
     BackupCommitLogPart, BackupManifest, BackupObject, DLEDGER_DIR, NamedBackup, STATE_DIRS,
-    TABLES, checksum, object_name, version,
+    TABLES, VERSION, checksum, object_name,
 };
 use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail};
 use crate::prune::prune_from;
@@ -122,7 +122,7 @@ impl BackupSourceStore {
     ) -> Result<BackupPruneSummary, BackupError> {
         match &self.last {
             Some((_, last)) if self.wrote_newest() => {
-                prune_from(to, last.began.max(last.continuous_since), since_ms, now_ms).await
+                prune_from(to, last.continuous_since, since_ms, now_ms).await
             }
             _ => Ok(BackupPruneSummary::default()),
         }
@@ -166,7 +166,7 @@ impl BackupSourceStore {
         let none = BackupManifest::default();
         let last = self.last.as_ref().map_or(&none, |(_, manifest)| manifest);
         let mut next = BackupManifest {
-            version: version(log.is_dledger()),
+            version: VERSION,
             dledger: log.is_dledger(),
             // If the clock was set back, the newest backup must still be the last one.
             time: now_ms.max(last.time + 1),
@@ -208,7 +208,6 @@ impl BackupSourceStore {
                 });
             }
         };
-        next.began = last.began;
         next.continuous_since = if keep < last.log.len() {
             next.time
         } else {

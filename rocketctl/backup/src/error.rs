@@ -16,6 +16,12 @@ pub enum BackupError {
         name: String,
         what: &'static str,
     },
+    #[error("a newer version has written the backups in {url}: use that version")]
+    NewerVersion { url: String },
+    #[error(
+        "a build before 0.1.0 has written the backups in {url}, and no release reads them: choose another directory"
+    )]
+    UnreleasedVersion { url: String },
     #[error(
         "{url} contains the backup of another log than {path}, so nothing is saved or deleted there: restore that backup, move it away, or choose another directory for this broker"
     )]

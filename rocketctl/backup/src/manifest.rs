@@ -13,13 +13,16 @@ pub(crate) const TABLES: &str = "tables";
 /// The directory of this file in a backup. In the store it has the name of the member.
 pub(crate) const DLEDGER_DIR: &str = "dledger/";
 
-/// A reader refuses manifests with a higher number.
-const VERSION: u32 = 2;
+/// The format of manifests. A reader refuses all others.
+pub(crate) const VERSION: u32 = 3;
 
-/// The version of a new manifest. Programs that know only the first one cannot restore a dledger
-/// group.
-pub(crate) fn version(of_group: bool) -> u32 {
-    if of_group { VERSION } else { 1 }
+/// Why a manifest cannot be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InvalidManifest {
+    Damaged,
+    NewerVersion,
+    /// A build before the first release wrote it.
+    UnreleasedVersion,
 }
 
 /// What belongs to one backup, as JSON.
@@ -30,10 +33,6 @@ pub struct BackupManifest {
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
     /// files in `files` were read after this time, and the log after them.
     pub time: i64,
-    /// When the first backup of this log was made, if the backups before it are those of another
-    /// log; otherwise 0. Only earlier versions have saved a second log in one directory.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub began: i64,
     /// When the log last had a gap or was truncated, or 0. Earlier backups have messages that it
     /// lacks, so they are pruned only on request.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -152,16 +151,33 @@ impl BackupManifest {
         (name, bytes)
     }
 
-    /// Returns `None` if the content does not belong to this name, is of a newer version, or names
-    /// a file that no backup has.
-    pub(crate) fn decode(name: &str, bytes: &[u8]) -> Option<Self> {
-        let (_, sum) = name.rsplit_once('-')?;
-        let manifest: Self = serde_json::from_slice(bytes).ok()?;
-        let is_valid = sum == checksum(bytes)
-            && manifest.version <= VERSION
-            && (manifest.segment_size > 0 || manifest.log.is_empty())
-            && manifest.files.keys().all(|path| manifest.may_have(path));
-        is_valid.then_some(manifest)
+    /// # Errors
+    ///
+    /// If the content does not belong to this name, has another format, or names a file that no
+    /// backup has.
+    pub(crate) fn decode(name: &str, bytes: &[u8]) -> Result<Self, InvalidManifest> {
+        #[derive(Deserialize)]
+        struct Header {
+            version: u32,
+        }
+        if name
+            .rsplit_once('-')
+            .is_none_or(|(_, sum)| sum != checksum(bytes))
+        {
+            return Err(InvalidManifest::Damaged);
+        }
+        match serde_json::from_slice(bytes).map_err(|_| InvalidManifest::Damaged)? {
+            Header { version: VERSION } => {}
+            Header { version: ..VERSION } => return Err(InvalidManifest::UnreleasedVersion),
+            Header { .. } => return Err(InvalidManifest::NewerVersion),
+        }
+        serde_json::from_slice(bytes)
+            .ok()
+            .filter(|manifest: &Self| {
+                (manifest.segment_size > 0 || manifest.log.is_empty())
+                    && manifest.files.keys().all(|path| manifest.may_have(path))
+            })
+            .ok_or(InvalidManifest::Damaged)
     }
 
     /// Whether a backup can have a file with this path. A restore writes it below its target.
@@ -192,12 +208,27 @@ mod tests {
 
     fn is_read(path: &str, dledger: bool) -> bool {
         let manifest = BackupManifest {
+            version: VERSION,
             dledger,
             files: BTreeMap::from([(path.to_owned(), BackupObject::of(1, b"x"))]),
             ..BackupManifest::default()
         };
         let (name, bytes) = manifest.encode();
-        BackupManifest::decode(&name, &bytes).is_some()
+        BackupManifest::decode(&name, &bytes).is_ok()
+    }
+
+    #[test]
+    fn another_format_is_told_from_damage() {
+        let decode = |text: &str| {
+            let name = format!("backups/1-{}", checksum(text.as_bytes()));
+            BackupManifest::decode(&name, text.as_bytes()).unwrap_err()
+        };
+        assert_eq!(
+            decode(r#"{"version":2}"#),
+            InvalidManifest::UnreleasedVersion
+        );
+        assert_eq!(decode(r#"{"version":3}"#), InvalidManifest::Damaged);
+        assert_eq!(decode(r#"{"version":4}"#), InvalidManifest::NewerVersion);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::BackupError;
-use crate::manifest::{BackupManifest, BackupObject, NamedBackup};
+use crate::manifest::{BackupManifest, BackupObject, InvalidManifest, NamedBackup};
 use crate::s3::S3Settings;
 
 /// Directory of the objects that give backups a name.
@@ -271,8 +271,13 @@ impl BackupRepository {
 
     pub(crate) async fn manifest(&self, name: &str) -> Result<BackupManifest, BackupError> {
         let bytes = self.get(name).await?;
-        let manifest = BackupManifest::decode(name, &bytes);
-        manifest.ok_or_else(|| self.damaged(name, "damaged, or of a newer version"))
+        BackupManifest::decode(name, &bytes).map_err(|error| match error {
+            InvalidManifest::Damaged => self.damaged(name, "damaged"),
+            InvalidManifest::NewerVersion => BackupError::NewerVersion { url: self.url() },
+            InvalidManifest::UnreleasedVersion => {
+                BackupError::UnreleasedVersion { url: self.url() }
+            }
+        })
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {

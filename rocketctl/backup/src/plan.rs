@@ -97,8 +97,6 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 /// What is known about the backup of one broker of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreCandidate {
-    /// [`BackupManifest::began`] of its log.
-    pub began: i64,
     /// The end of its log.
     pub end: u64,
     /// The version of its file of users. A slave copies this file some seconds after the log, in
@@ -109,14 +107,11 @@ pub struct RestoreCandidate {
 }
 
 /// Chooses between the backups of all brokers of a group: the one with most of the log, and then
-/// with the newest users and offsets. Positions in the log mean the same in all of them, except for
-/// a broker that is gone since the group began with another log.
+/// with the newest users and offsets. Positions in the log mean the same in all of them.
 pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
-    let began = candidates.iter().map(|one| one.began).max()?;
     candidates
         .iter()
         .enumerate()
-        .filter(|(_, one)| one.began == began || one.time >= began)
         .max_by_key(|(_, one)| (one.end, one.users_version, one.time))
         .map(|(at, _)| at)
 }
@@ -238,27 +233,19 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_log_of_a_group_wins_unless_the_group_has_begun_again_since() {
-        let of = |began, end, time| RestoreCandidate {
-            began,
+    fn the_longest_log_of_a_group_wins() {
+        let of = |end, time| RestoreCandidate {
             end,
             time,
             users_version: 0,
         };
         let master = RestoreCandidate {
             users_version: 1,
-            ..of(0, 7, 3)
+            ..of(7, 3)
         };
-        assert_eq!(most_complete(&[master, of(0, 7, 4)]), Some(0));
+        assert_eq!(most_complete(&[master, of(7, 4)]), Some(0));
         assert_eq!(most_complete(&[]), None);
-        assert_eq!(
-            most_complete(&[of(0, 5, 9), of(0, 7, 3), of(0, 7, 4)]),
-            Some(2)
-        );
-        assert_eq!(
-            most_complete(&[of(0, 90, 9), of(10, 5, 20), of(12, 4, 30)]),
-            Some(1)
-        );
+        assert_eq!(most_complete(&[of(5, 9), of(7, 3), of(7, 4)]), Some(2));
     }
 
     #[test]

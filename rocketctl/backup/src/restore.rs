@@ -104,13 +104,13 @@ async fn find(
     let of_state = &names[state];
     let mut logs = names[state + 1..=log.max(state)].iter().rev();
     let state = from.manifest(of_state).await?;
-    // The later backups may be those of another log, or of one that was truncated.
+    // The later backups may be those of a log that was truncated.
     let log = loop {
         let Some(name) = logs.next() else {
             return Ok((state.clone(), state));
         };
         let log = from.manifest(name).await?;
-        if (log.began, log.continuous_since) == (state.began, state.continuous_since) {
+        if log.continuous_since == state.continuous_since {
             break log;
         }
     };
@@ -189,7 +189,6 @@ pub async fn most_complete(
         match find(&member, point).await {
             Ok((state, log)) => {
                 candidates.push(plan::RestoreCandidate {
-                    began: log.began,
                     end: log.end,
                     users_version: users_version(&member, &state).await?,
                     time: state.time,
@@ -204,7 +203,7 @@ pub async fn most_complete(
     match (plan::most_complete(&candidates), unfit) {
         (Some(best), _) => {
             let best = found.swap_remove(best);
-            for other in found.iter().filter(|other| other.1.began == best.1.began) {
+            for other in &found {
                 if logs_differ(&best, other).await == Some(true) {
                     return Err(BackupError::AmbiguousLogs {
                         one: best.0.url(),

@@ -602,7 +602,7 @@ async fn backups_in_a_directory_and_restored_files_are_for_their_owner_alone() {
     let mut rig = BackupFixture::new();
     let top = rig.dir.path().to_owned();
     let mode = |path: &str| fs::metadata(top.join(path)).unwrap().permissions().mode() & 0o777;
-    // An earlier version has left these.
+    // The user has made these.
     for path in ["saved", "saved/objects"] {
         fs::create_dir(top.join(path)).unwrap();
         fs::set_permissions(top.join(path), fs::Permissions::from_mode(0o755)).unwrap();

@@ -483,7 +483,7 @@ impl AdminResponseCacheReader {
                 admin.dledger_status(&broker),
                 admin.failover_status(&broker),
             );
-            // Older brokers do not know the last three requests, and others have no elections.
+            // Apache's brokers do not know the last three requests, and others have no elections.
             Ok(BrokerStatusReport {
                 runtime: runtime?,
                 replication: replication.ok(),

@@ -145,12 +145,6 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
             "spec.broker.groups: {had} broker groups are there, and {groups} are asked for. A group goes when consumers have read its messages, so the cluster must run: start it with `groups: {had}`, and then apply this file again"
         );
     }
-    // Older versions recorded no groups.
-    if let Some(had) = had
-        && directory.groups()?.is_none()
-    {
-        directory.write_groups(&vec![None; usize::try_from(had)?])?;
-    }
     // The port is free, or nothing starts.
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes
@@ -234,14 +228,6 @@ fn update(
             args.file.display()
         )
     })?;
-    // Supervisors that record no groups would stop a group without draining it.
-    if old.is_some_and(|old| old.cluster.broker.groups > new.cluster.broker.groups)
-        && directory.groups()?.is_none()
-    {
-        bail!(
-            "{title} was started by an older rocketctl. To remove broker groups, first restart it with its old file: `rocketctl down`, then `rocketctl up`"
-        );
-    }
     let is_same = |old: &ClusterManifest| {
         old.value == new.value && old.topics == new.topics && old.secrets == new.secrets
     };

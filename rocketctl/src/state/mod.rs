@@ -263,7 +263,6 @@ pub(crate) struct LocalPodState {
     pub(crate) grpc: Option<String>,
     pub(crate) phase: LocalPodPhase,
     /// The pod answers, ready or not.
-    #[serde(default)]
     pub(crate) live: bool,
     /// Why the pod is not ready, or why it crashed last.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -272,7 +271,6 @@ pub(crate) struct LocalPodState {
     pub(crate) pid: Option<u32>,
     pub(crate) restarts: u32,
     /// Grows with each restart for new settings.
-    #[serde(default)]
     pub(crate) revision: u64,
     /// Time of its start in milliseconds.
     pub(crate) since: i64,

@@ -279,7 +279,6 @@ pub(crate) struct LocalClusterCredentials {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     extra_ca: Option<PathBuf>,
     /// All servers have a certificate of one of these authorities.
-    #[serde(default)]
     checks: bool,
 }
 

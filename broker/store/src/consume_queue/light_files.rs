@@ -1,4 +1,4 @@
-//! Light queues as files of their own, which Apache's broker and our earlier versions have.
+//! Light queues as files of their own, which Apache's broker has.
 
 use super::light::PAGE_QUEUES;
 use super::*;

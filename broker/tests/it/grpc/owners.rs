@@ -302,7 +302,7 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_follow_the_settings_of_the_groups() {
     let groups = BrokerGroups::start(&["a", "b"]).await;
-    // A topic of an earlier version has no attribute, which means the same.
+    // A topic in a store of Apache's broker has no attribute, which means the same.
     for name in ["a", "b"] {
         let attributes = format!("{FIFO},+order.placement=broker");
         groups.update_topic(name, 2, &attributes).await;

@@ -21,8 +21,7 @@ const RESTORED_KEY: &str = "done";
 pub const GROUPS_KEY: &str = "groups";
 /// The key with the number of members of each group, separated by commas.
 pub const MEMBERS_KEY: &str = "members";
-/// Where both containers have their Secret. They are told by a variable, because images that the
-/// user has pinned may not know an option.
+/// Where both containers have their Secret.
 const SECRET_DIR: &str = "/etc/s3";
 const SECRET_DIR_VARIABLE: &str = "ROCKETCTL_S3_DIR";
 /// Where a drill restores.

@@ -42,7 +42,6 @@ use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-pub(crate) use pod::without_master_spread;
 pub use security::{enforces_auth, password_rotation_of, tls_of};
 
 use crate::api::{BrokerStatusRole, ClusterMode, ExternalAccessType, GROUP, VERSION};

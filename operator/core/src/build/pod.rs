@@ -311,27 +311,6 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     })
 }
 
-/// A template without the preferences that spread masters, as earlier versions made it.
-pub(crate) fn without_master_spread(template: &PodTemplateSpec) -> Option<PodTemplateSpec> {
-    let mut template = template.clone();
-    let apart = template
-        .spec
-        .as_mut()?
-        .affinity
-        .as_mut()?
-        .pod_anti_affinity
-        .as_mut()?;
-    let terms = apart
-        .preferred_during_scheduling_ignored_during_execution
-        .as_mut()?;
-    terms.retain(|term| {
-        let selector = term.pod_affinity_term.label_selector.as_ref();
-        let labels = selector.and_then(|selector| selector.match_labels.as_ref());
-        labels.is_none_or(|labels| !labels.contains_key(LABEL_ORDINAL))
-    });
-    Some(template)
-}
-
 fn default_spread(pod: &PodTemplateParams<'_>) -> Option<Vec<TopologySpreadConstraint>> {
     let one = TopologySpreadConstraint {
         max_skew: 1,

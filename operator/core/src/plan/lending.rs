@@ -20,7 +20,7 @@ fn lending_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> impl Iterator<Item = ObservedBrokerGroup> {
-    // Pods of an older version of the operator reach each other through their Services.
+    // Until they restart for failover, pods reach each other through their Services.
     let uses_pod_ips = |group: &ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
         pods.filter_map(|pod| pod.server.as_ref())

@@ -13,7 +13,6 @@ use super::ObservedCluster;
 use crate::build::{
     ANNOTATION_FILES, ANNOTATION_SPEC_HASH, ANNOTATION_TEMPLATE, ANNOTATION_VERSION,
     DesiredKubeObjects, annotate_origin, build, config_hash, with_dynamic_part,
-    without_master_spread,
 };
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::ValidatedClusterSpec;
@@ -48,9 +47,6 @@ pub(super) fn build_effective(
 ) -> (DesiredKubeObjects, Option<PendingUpgrade>) {
     let mut objects = build(cluster);
     let mut update = None;
-    for set in &mut objects.stateful_sets {
-        postpone_master_spread(set, observed);
-    }
     // A cluster without pods has nothing to restart.
     if observed.takes_update || cluster.hibernated {
         return (objects, None);
@@ -83,24 +79,6 @@ pub(super) fn build_effective(
     (objects, update)
 }
 
-/// A preference for the scheduler does nothing for pods that have their nodes. So an older
-/// StatefulSet gets it only with the next change of its template.
-fn postpone_master_spread(set: &mut StatefulSet, observed: &ObservedCluster) -> Option<()> {
-    let live = observed.stateful_set(set.metadata.name.as_ref()?)?;
-    let noted = annotation(live, ANNOTATION_TEMPLATE)?;
-    if annotation(set, ANNOTATION_TEMPLATE) == Some(noted) {
-        return None;
-    }
-    let template = &mut set.spec.as_mut()?.template;
-    let older = without_master_spread(template)?;
-    if serde_json::from_str::<PodTemplateSpec>(noted).ok()? == older {
-        *template = older;
-        let annotations = set.metadata.annotations.as_mut()?;
-        annotations.insert(ANNOTATION_TEMPLATE.to_owned(), noted.to_owned());
-    }
-    Some(())
-}
-
 /// What stays of a StatefulSet and its ConfigMap.
 struct PinnedPodSettings {
     template: PodTemplateSpec,
@@ -118,16 +96,10 @@ fn pinned_settings(
 ) -> Option<PinnedPodSettings> {
     let asked = annotation(built, ANNOTATION_SPEC_HASH)?;
     let version = annotation(live, ANNOTATION_VERSION).unwrap_or_default();
-    // The first versions of the operator wrote no notes. Then the template stays as it is.
-    let template = match annotation(live, ANNOTATION_TEMPLATE) {
-        Some(text) => serde_json::from_str(text).ok()?,
-        None => live.spec.as_ref()?.template.clone(),
-    };
+    let template = serde_json::from_str(annotation(live, ANNOTATION_TEMPLATE)?).ok()?;
     let there = live_files?;
     // If somebody edited a file, its old content is lost, so this update cannot wait.
-    let noted = annotation(live, ANNOTATION_FILES)
-        .into_iter()
-        .flat_map(|list| list.split(','));
+    let noted = annotation(live, ANNOTATION_FILES)?.split(',');
     let is = there.values().map(|text| config_hash(text.as_bytes()));
     if noted.zip(is).any(|(noted, is)| noted != is) {
         return None;
@@ -171,35 +143,4 @@ pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
     let older = versions().find(|version| *version != own);
     let version = older.unwrap_or(own);
     Some(version.to_owned()).filter(|version| !version.is_empty())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::fixtures::{cluster, healthy};
-
-    #[test]
-    fn masters_are_spread_from_the_next_change_of_their_template_on() {
-        let template = |set: &StatefulSet| set.spec.clone().unwrap().template;
-        let before = cluster(json!({"mode": "2m-2s-async"}));
-        let mut observed = healthy(&before);
-        for set in &mut observed.stateful_sets[1..] {
-            let older = without_master_spread(&template(set)).unwrap();
-            assert_ne!(older, template(set));
-            let text = serde_json::to_string(&older).unwrap();
-            (set.metadata.annotations.as_mut().unwrap())
-                .insert(ANNOTATION_TEMPLATE.to_owned(), text);
-            set.spec.as_mut().unwrap().template = older;
-        }
-        observed.takes_update = true;
-        let (objects, _) = build_effective(&before, &observed);
-        assert_eq!(
-            template(&objects.stateful_sets[1]),
-            template(&observed.stateful_sets[1])
-        );
-        let after = cluster(json!({"mode": "2m-2s-async", "image": {"tag": "2"}}));
-        assert_eq!(build_effective(&after, &observed).0, build(&after));
-    }
 }

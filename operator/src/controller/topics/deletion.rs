@@ -122,13 +122,8 @@ const CLUSTER_UID: &str = "clusterUid";
 /// Whether the names in a ConfigMap were recorded for this RocketCluster, not for an earlier one
 /// of the same name. After a restore, a missing object may simply not have arrived yet.
 fn is_recorded_for(map: &ConfigMap, cluster: &RocketCluster) -> bool {
-    // Restore tools may rewrite owner references. They count only where an older operator wrote
-    // no uid.
-    let uid = map
-        .data
-        .as_ref()
-        .and_then(|data| data.get(CLUSTER_UID))
-        .or_else(|| map.owner_references().first().map(|owner| &owner.uid));
+    // Not the owner reference, which restore tools may rewrite.
+    let uid = map.data.as_ref().and_then(|data| data.get(CLUSTER_UID));
     uid == cluster.metadata.uid.as_ref()
 }
 

@@ -599,27 +599,6 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
     }
 }
 
-#[tokio::test]
-async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
-    for (owner, remaining) in [("uid-of-demo", 0), ("earlier", 1)] {
-        let (fake, memory, shared) = setup();
-        apply(
-            &fake,
-            "rockettopics",
-            "orders",
-            json!({"cluster": "demo", "whenDeleted": "Delete"}),
-        );
-        reconcile_once(&fake, &shared).await.unwrap();
-        fake.edit("configmaps", DELETION_LIST, |map| {
-            map["data"] = json!({"topics": "orders"});
-            map["metadata"]["ownerReferences"][0]["uid"] = json!(owner);
-        });
-        fake.remove("rockettopics", "orders");
-        reconcile_once(&fake, &shared).await.unwrap();
-        assert_eq!(memory.has("a").len(), remaining, "{owner}");
-    }
-}
-
 const USER_SECRET: &str = "billing-rocketmq-user";
 
 /// A cluster with the RocketUser `billing`.

@@ -33,7 +33,7 @@ impl SafetyGate<'_> {
         }
         match remaining_backlog(self.cluster, self.observed, group) {
             None => StepRisk::LastCopy.waits(format!(
-                "the master of {} does not tell what it still has; brokers of older versions cannot",
+                "the master of {} does not tell what it still has",
                 self.name(group)
             )),
             Some(left) if left.is_quiet() && left.messages() == 0 => Ok(()),
