@@ -41,19 +41,22 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::acting_master::ActingMaster;
+use crate::append::group_commit;
 use crate::authorization::{Authorizer, watch_accounts};
 use crate::context::BrokerServices;
-use crate::dledger::metadata::{self, ReplicatedMetadata};
-use crate::dledger::service::DLedgerHandle;
-use crate::ha::{self, HaService, metadata_sync};
 use crate::http::HealthProbeState;
 use crate::master_services::MasterOnlyServices;
-use crate::messaging::compaction::CompactionService;
-use crate::messaging::{forward, group_commit, pull, transaction_check};
 use crate::processor::{self, RequestDispatcher};
+use crate::replication::acting_master::ActingMaster;
+use crate::replication::dledger;
+use crate::replication::dledger::metadata::{self, ReplicatedMetadata};
+use crate::replication::dledger::service::DLedgerHandle;
+use crate::replication::ha::{self, HaService, metadata_sync};
+use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogService;
-use crate::{dledger, gateway, registration, role_change};
+use crate::transaction::transaction_check;
+use crate::{forward, pull};
+use crate::{gateway, registration, role_change};
 
 /// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;

@@ -15,8 +15,8 @@ use config::broker::{
 use config::jvm_args::{self, LauncherArgs};
 use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
 
+use crate::append::group_commit;
 use crate::broker::Broker;
-use crate::messaging::group_commit;
 use crate::proxy_config::{DEFAULT_GRPC_PORT, ProxyConfig};
 
 /// Exit code for wrong options.

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 
-use crate::dledger::service::DLedgerHandle;
-use crate::ha;
+use crate::replication::dledger::service::DLedgerHandle;
+use crate::replication::ha;
 
 /// The running parts that requests may command or ask.
 pub(crate) struct BrokerServices {

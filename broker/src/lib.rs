@@ -5,30 +5,32 @@
 //! wait for the disk are in [`broker_core::ack`], and pulls that wait for messages in
 //! [`broker_core::longpolling`]. Nothing on a connection's task blocks.
 
+pub mod append;
 mod authorization;
 pub mod broker;
 pub mod cli;
 mod context;
-pub mod http;
-mod request_error;
-mod role_change;
-
-pub mod processor;
-mod proxy_config;
-
-pub mod messaging;
-
-mod acting_master;
-pub mod dledger;
+mod forward;
 mod gateway;
-pub mod ha;
-mod log_health;
+mod group_topics;
+pub mod http;
 mod master_services;
 mod placement;
+mod pop;
+pub mod processor;
+mod proxy_config;
+mod pull;
 pub mod registration;
+pub mod replication;
+mod request_error;
+mod retention;
+mod role_change;
+mod send;
 #[cfg(test)]
 mod simulation;
 mod state_log;
+mod transaction;
+mod worker;
 
 pub use broker::{Broker, BrokerStartError};
 pub use broker_core::node::settings::BrokerSettings;

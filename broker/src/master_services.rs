@@ -9,8 +9,8 @@ use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::delay::schedule::ScheduleMessageService;
 use broker_core::delay::timers::TimerMessageService;
 
-use crate::messaging::revive::PopReviveService;
-use crate::messaging::transaction_check::TransactionCheckService;
+use crate::pop::revive::PopReviveService;
+use crate::transaction::transaction_check::TransactionCheckService;
 
 /// One kind of this work. Its methods must not have names that the services have, too.
 trait MasterOnlyService: Send + Sync {

@@ -14,7 +14,7 @@ use protocol::placement::OrderQueues;
 use protocol::{RemotingCommand, request_code, response_code};
 use tokio_util::sync::CancellationToken;
 
-use crate::messaging::forward::FORWARD_TIMEOUT;
+use crate::forward::FORWARD_TIMEOUT;
 
 /// The ext field of GET_ORDER_QUEUES with which a master says that its own queues have changed.
 pub(crate) const HAS_CHANGED: &str = "hasChanged";

@@ -1,6 +1,7 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
 use broker_core::metadata::committer::{MetadataCommitError, MetadataCommitUnknown};
+use broker_core::quota::QuotaExceeded;
 use broker_core::state::DurabilityError;
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::PutError;
@@ -88,6 +89,12 @@ pub(crate) fn busy() -> RequestError {
 pub(crate) fn no_memory_for_poll() -> RequestError {
     let remark = "[OVERLOAD]no memory for the filter of this request";
     RequestError::new(response_code::SYSTEM_BUSY, remark)
+}
+
+impl From<QuotaExceeded> for RequestError {
+    fn from(exceeded: QuotaExceeded) -> Self {
+        Self::new(response_code::SYSTEM_BUSY, format!("[QUOTA]{exceeded}"))
+    }
 }
 
 impl From<RequestError> for RemotingCommand {

@@ -9,8 +9,8 @@ use broker_core::node::role::ReplicaRole;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use tokio_util::sync::CancellationToken;
 
-use crate::messaging::{forward, pull};
 use crate::processor::client_manage::notify_members;
+use crate::{forward, pull};
 
 /// Interval in which the member notes that its process runs.
 const TICK: Duration = Duration::from_millis(500);

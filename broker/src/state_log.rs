@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use broker_core::BrokerState;
 
-use crate::messaging::lite_expiry::LiteTopicExpiry;
-use crate::messaging::worker::ServiceThread;
+use crate::retention::lite_expiry::LiteTopicExpiry;
+use crate::worker::ServiceThread;
 
 /// Offsets that were committed within this time before a crash or an election may be lost.
 const TICK: Duration = Duration::from_millis(200);

@@ -24,8 +24,8 @@ use protocol::message::{MessageRecordView, properties, property, records, sys_fl
 use protocol::{RemotingCommand, lite};
 
 use super::messages::{self, BORN_HOST, PRIORITY, RESERVED, TRACE_CONTEXT, TransactionId};
-use crate::messaging::pop::{PopResult, ValidatedPopRequest};
-use crate::messaging::pop_request;
+use crate::pop::pop_request;
+use crate::pop::{PopResult, ValidatedPopRequest};
 
 /// Limit of a decompressed body: that of a frame, and four times what clients send by default.
 const MAX_BODY: u64 = 16 << 20;

@@ -1,5 +1,5 @@
 //! Serves the calls of a gRPC client while this broker is not the master: each becomes a remoting
-//! request to the master. The rules are in [`crate::messaging::forward`].
+//! request to the master. The rules are in [`crate::forward`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ use super::producer::check_message;
 use super::session::GrpcSession;
 use super::{GrpcGateway, owner, topic_of};
 use crate::authorization::Principal;
-use crate::messaging::forward::{
+use crate::forward::{
     ForwardDecision, ForwardPolicy, ForwardedClient, MasterLink, MasterRequestHandler,
     is_serving_master,
 };

@@ -23,7 +23,7 @@ use super::consumer::{no_message, poll_time};
 use super::delivery::DeliveryStream;
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
-use crate::messaging::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
+use crate::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
 use crate::request_error::{RequestError, no_memory_for_poll};
 
 /// How long a change of subscriptions waits for a group that need not confirm it. One that misses

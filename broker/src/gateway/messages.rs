@@ -15,9 +15,9 @@ use protocol::message::{property, push_property, sys_flag};
 use protocol::placement::queue_of_key;
 use protocol::{lite, response_code};
 
-use crate::messaging::put::validate_lite_topic;
-use crate::messaging::timers::ILLEGAL_TIME_REMARK;
+use crate::append::delivery_time::ILLEGAL_TIME_REMARK;
 use crate::request_error::RequestError;
+use crate::send::put::validate_lite_topic;
 
 /// Limits for the properties of users, as in upstream.
 const MAX_PROPERTIES: usize = 128;

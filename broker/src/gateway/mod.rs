@@ -36,7 +36,7 @@ use self::consumer::MAX_POLL;
 use self::route::GrpcEndpointMapping;
 use self::session::{GroupMembership, GrpcSession, TICK};
 use crate::authorization::{Authorizer, ClientProtocol, Principal, UnverifiedCaller};
-use crate::messaging::forward::GroupLinks;
+use crate::forward::GroupLinks;
 
 /// Longest request: 32 messages of 4 MiB, as in upstream.
 const REQUEST_BYTES: usize = 130 << 20;

@@ -26,19 +26,19 @@ use smallvec::SmallVec;
 use super::messages::{self, TransactionId, ValidatedGrpcMessage};
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic_of};
+use crate::append::group_commit::{self, DurabilityTarget};
+use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
-use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
-use crate::messaging::forward::{ForwardPolicy, MasterLink, is_serving_master};
-use crate::messaging::group_commit::{self, DurabilityTarget};
-use crate::messaging::put::{
+use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
+use crate::request_error::{RequestError, busy};
+use crate::send::put::{
     MessageAppender, ProducerSendRequest, PutMessageBuffers, TransactionOrRecallHandle,
     wait_for_new_topic,
 };
-use crate::messaging::quotas::{SendPacing, SendRejection};
-use crate::messaging::recall::{RecallRequest, recall};
-use crate::messaging::transactions::TransactionDecision;
-use crate::messaging::worker::run_blocking;
-use crate::request_error::{RequestError, busy};
+use crate::send::quotas::{SendPacing, SendRejection};
+use crate::send::recall::{RecallRequest, recall};
+use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
+use crate::worker::run_blocking;
 
 /// Longest delay of a refusal while the master hands over. Clients repeat a send at once, and
 /// only twice.

@@ -32,9 +32,9 @@ use super::delivery;
 use crate::authorization::{
     AccessControlled, AclResources, Authorized, Principal, joined, published,
 };
-use crate::messaging::forward::{GroupLinks, RequestForwarder};
-use crate::messaging::leases;
-use crate::messaging::pop_request::ConsumeRequest;
+use crate::forward::{GroupLinks, RequestForwarder};
+use crate::pop::leases;
+use crate::pop::pop_request::ConsumeRequest;
 use crate::processor::client_manage;
 use crate::request_error::RequestError;
 

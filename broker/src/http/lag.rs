@@ -10,8 +10,8 @@ use broker_core::pop::queue::QueuePopLeases;
 use broker_core::pop::{PopQueueId, PopTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-use crate::messaging::group_topics::GroupTopics;
-use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
+use crate::group_topics::GroupTopics;
+use crate::pop::lite_lag::{LiteGroupLag, bound_parent, is_parent_of};
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left
 /// out, so that a collector does not give up and miss all other metrics.

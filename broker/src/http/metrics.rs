@@ -10,7 +10,7 @@ use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::upstream_metrics;
 use crate::context::BrokerServices;
-use crate::ha;
+use crate::replication::ha;
 
 /// The response of `/metrics`. May read from disk.
 pub(super) fn text(context: &BrokerServices) -> String {

@@ -16,7 +16,7 @@ use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, o
 use crate::authorization::{
     AccessControlled, AclResources, Authorized, Principal, joined, resource,
 };
-use crate::messaging::subscription;
+use crate::pull::subscription;
 
 /// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is
 /// registered after the close. The ext fields of 5.x's second version are left out of the response,

@@ -7,7 +7,7 @@ use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_text};
-use crate::messaging::pull::cold_read_limits;
+use crate::pull::cold_read_limits;
 
 /// Values of `READ_AHEAD_MODE`, as of `madvise`.
 const READ_AHEAD: i32 = 0;

@@ -17,10 +17,10 @@ use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
-use crate::ha::metadata_sync;
-use crate::messaging::static_topics::physical_queue;
-use crate::messaging::worker::run_blocking;
-use crate::messaging::{leases, pop_request};
+use crate::append::static_topics::physical_queue;
+use crate::pop::{leases, pop_request};
+use crate::replication::ha::metadata_sync;
+use crate::worker::run_blocking;
 
 /// How long a master that may have been replaced renews locks. Its consumers trust them for 30 s
 /// more, and its successor keeps them for 60 s.

@@ -14,8 +14,8 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
-use crate::messaging::group_topics::GroupTopics;
-use crate::messaging::lite_lag::{LiteGroupLag, bound_parent};
+use crate::group_topics::GroupTopics;
+use crate::pop::lite_lag::{LiteGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 pub(super) const TOPIC_LIST_SEPARATOR: char = ';';

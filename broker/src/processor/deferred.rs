@@ -11,7 +11,7 @@ use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
-use crate::messaging::group_commit::{DurabilityTarget, SendAckWriter};
+use crate::append::group_commit::{DurabilityTarget, SendAckWriter};
 
 /// What the response repeats from its request.
 #[derive(Clone, Copy)]

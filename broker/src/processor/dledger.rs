@@ -14,7 +14,7 @@ use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
 use crate::context::BrokerServices;
-use crate::dledger::service::DLedgerHandle;
+use crate::replication::dledger::service::DLedgerHandle;
 
 fn group(broker: &BrokerServices) -> Result<&DLedgerHandle, RequestError> {
     broker.group.get().ok_or_else(|| {

@@ -1,5 +1,5 @@
 //! Forwards or holds the requests of a remoting client while this broker is not the master. The
-//! rules are in [`crate::messaging::forward`].
+//! rules are in [`crate::forward`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use super::handler::RequestError;
 use super::routes::RequestDispatchEntry;
 use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, access, pop, respond_inline};
 use crate::authorization::{Authorizer, Principal};
-use crate::messaging::forward::{
+use crate::forward::{
     FLAG_FORWARDED, ForwardDecision, ForwardPolicy, ForwardedClient, MASTER_TERM, MasterLink,
     MasterRequestHandler, RequestForwarder, is_poll,
 };
-use crate::messaging::subscription;
+use crate::pull::subscription;
 use crate::request_error::busy;
 
 /// How long a client has for a request of the master; as long as the master waits.

@@ -17,9 +17,9 @@ use super::handler::{
 };
 use super::topics::delete_topics;
 use crate::authorization::Authorizer;
-use crate::messaging::leases;
-use crate::messaging::retries::pop_retry_topics;
-use crate::messaging::subscription::READ_FORBIDDEN_BIT;
+use crate::pop::leases;
+use crate::pop::retries::pop_retry_topics;
+use crate::pull::subscription::READ_FORBIDDEN_BIT;
 
 /// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`
 /// (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).

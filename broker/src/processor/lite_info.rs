@@ -11,8 +11,8 @@ use protocol::lite::{self, LiteGroupAttributes};
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
-use crate::messaging::lite_lag::{LiteGroupLag, bound_parent, first_unacknowledged};
-use crate::messaging::pop_request::topic_of;
+use crate::pop::lite_lag::{LiteGroupLag, bound_parent, first_unacknowledged};
+use crate::pop::pop_request::topic_of;
 
 /// Subscriptions in a response to GET_LITE_CLIENT_INFO, if the request has no limit.
 const DEFAULT_SUBSCRIPTIONS: i32 = 1_000;

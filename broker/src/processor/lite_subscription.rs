@@ -1,4 +1,4 @@
-//! LITE_SUBSCRIPTION_CTL (200071). The rules are in [`crate::messaging::lite`].
+//! LITE_SUBSCRIPTION_CTL (200071). The rules are in [`crate::pop::lite_subscription`].
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, body, ok};
 use crate::authorization::Principal;
-use crate::messaging::forward::FORWARDED;
-use crate::messaging::lite::change_subscriptions;
+use crate::forward::FORWARDED;
+use crate::pop::lite_subscription::change_subscriptions;
 
 /// Carries out the changes in their order, up to the first that is refused. Blocks.
 pub(super) fn change_lite_subscriptions(

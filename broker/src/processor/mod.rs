@@ -56,10 +56,11 @@ pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestCodeHandler, RequestDispatchEntry};
 use crate::authorization::{Authorizer, PRINCIPAL_ADDRESS, Principal};
 use crate::context::BrokerServices;
-use crate::messaging::forward::{FLAG_FORWARDED, RequestForwarder};
-use crate::messaging::put::PutMessageBuffers;
-use crate::messaging::{quotas, subscription};
+use crate::forward::{FLAG_FORWARDED, RequestForwarder};
+use crate::pull::quotas;
+use crate::pull::subscription;
 use crate::request_error::busy;
+use crate::send::put::PutMessageBuffers;
 
 impl RequestError {
     fn write(self, request: &RemotingRequestView<'_>, out: &mut BytesMut) {

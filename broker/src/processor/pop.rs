@@ -37,12 +37,12 @@ use super::deferred::{self, DeferredReply};
 use super::handler::{RequestError, RequestHandlerResult};
 use super::{BACKPRESSURE_PAUSE, ConnectionState, MIN_REQUEST_WEIGHT};
 use crate::authorization::{Authorized, Principal};
-use crate::messaging::leases::{self, InvisibleTime, PoppedMessageId};
-use crate::messaging::pop::{
-    self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
-};
-use crate::messaging::pop_request::{
+use crate::pop::leases::{self, InvisibleTime, PoppedMessageId};
+use crate::pop::pop_request::{
     self, ConsumeRequest, PopOptions, handle, job, on_master, revive_queue_id, topic_of,
+};
+use crate::pop::{
+    self, EmptyPopReason, PopAttemptOutcome, PopResult, PoppedQueueBatch, ValidatedPopRequest,
 };
 
 /// Value of `initMode` for a group that begins at the last message.

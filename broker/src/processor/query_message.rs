@@ -12,7 +12,7 @@ use store::QueryMessageResult;
 
 use super::handler::{RequestError, RequestHandlerResult, invalid};
 use crate::authorization::Principal;
-use crate::messaging::tag_search::{MAX_UNITS, TagSearch};
+use crate::pull::tag_search::{MAX_UNITS, TagSearch};
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";

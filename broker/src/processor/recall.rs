@@ -7,8 +7,8 @@ use protocol::RemotingCommand;
 
 use super::handler::{ExtFieldAccess, RequestHandlerResult, ok};
 use crate::authorization::Principal;
-use crate::messaging::forward::FORWARDED;
-use crate::messaging::recall::{RecallRequest, recall};
+use crate::forward::FORWARDED;
+use crate::send::recall::{RecallRequest, recall};
 
 pub(crate) async fn recall_message(
     broker: Arc<BrokerState>,

@@ -24,11 +24,9 @@ use remoting::Connection;
 
 use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::Principal;
-use crate::messaging::forward::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
-use crate::messaging::put::{
-    AppendedMessage, MessageAppender, ProducerSendRequest, PutMessageBuffers,
-};
-use crate::messaging::quotas::SendPacing;
+use crate::forward::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
+use crate::send::put::{AppendedMessage, MessageAppender, ProducerSendRequest, PutMessageBuffers};
+use crate::send::quotas::SendPacing;
 
 /// Upstream's patience with the producer.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,7 +17,8 @@ use protocol::{LanguageCode, RemotingCommand, request_code, response_code};
 use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
-use crate::messaging::{leases, pull};
+use crate::pop::leases;
+use crate::pull;
 
 /// First client version that supports a reset (V3_0_7_SNAPSHOT).
 pub(super) const VERSION_WITH_RESET: i32 = 28;

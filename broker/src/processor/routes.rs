@@ -24,8 +24,8 @@ use super::{
 };
 use crate::authorization::Principal;
 use crate::context::BrokerServices;
-use crate::ha::{metadata_sync, peer};
-use crate::messaging::forward::ForwardPolicy;
+use crate::forward::ForwardPolicy;
+use crate::replication::ha::{metadata_sync, peer};
 
 /// A response that is computed asynchronously.
 pub(super) type RequestHandlerFuture = Pin<Box<dyn Future<Output = RequestHandlerResult> + Send>>;

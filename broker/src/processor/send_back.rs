@@ -7,7 +7,7 @@ use protocol::RemotingCommand;
 
 use super::handler::{ExtFieldAccess, RequestHandlerResult, ok};
 use crate::authorization::Principal;
-use crate::messaging::send_back::{SendBackRequest, send_back};
+use crate::pop::send_back::{SendBackRequest, send_back};
 
 /// From this client version on, the request's own `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_WITH_MAX_RECONSUME_TIMES: i32 = 121;

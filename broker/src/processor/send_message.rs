@@ -1,5 +1,5 @@
 //! SEND_MESSAGE (10), SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320): translates requests for
-//! [`put`](crate::messaging::put) and its results into responses.
+//! [`put`](crate::send::put) and its results into responses.
 //!
 //! A message is appended to the log's memory while its request is read. [`finish`] then writes the
 //! messages of all requests of one socket read together, and sends the responses.
@@ -18,14 +18,14 @@ use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
 use super::{ConnectionState, pop};
+use crate::append::group_commit::{self, SendAckWriter};
+use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
-use crate::messaging::group_commit::{self, SendAckWriter};
-use crate::messaging::put::{
+use crate::send::put::{
     AppendedMessage, MessageAppender, ProducerSendRequest, ResolvedTopic,
     TransactionOrRecallHandle, wait_for_new_topic,
 };
-use crate::messaging::quotas::{SendPacing, SendRejection};
-use crate::messaging::static_topics::translate_send;
+use crate::send::quotas::{SendPacing, SendRejection};
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;

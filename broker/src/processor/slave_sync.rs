@@ -8,8 +8,8 @@ use protocol::{RemotingCommand, response_code};
 
 use super::consumer_manage::knows_offsets;
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json, ok_text};
-use crate::ha;
-use crate::ha::metadata_sync;
+use crate::replication::ha;
+use crate::replication::ha::metadata_sync;
 
 /// Size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed
 /// it.

@@ -19,9 +19,9 @@ use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
 use super::users::check_quota_change;
-use crate::messaging::leases;
-use crate::messaging::retries::pop_retry_topics;
 use crate::placement;
+use crate::pop::leases;
+use crate::pop::retries::pop_retry_topics;
 
 /// UPDATE_AND_CREATE_TOPIC (17).
 pub(crate) fn update_and_create_topic(

@@ -15,11 +15,11 @@ use remoting::server::RemotingRequestView;
 use super::deferred::{self, DeferredReply};
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok};
 use super::{ConnectionState, busy};
+use crate::append::half_message::TransactionDecision;
 use crate::authorization::{Authorized, Principal};
-use crate::messaging::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
-use crate::messaging::half_queue;
-use crate::messaging::put::MessageAppender;
-use crate::messaging::transactions::TransactionDecision;
+use crate::send::put::MessageAppender;
+use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
+use crate::transaction::half_queue;
 
 /// Serves END_TRANSACTION. Usually the half message is in memory, and the request is served at
 /// once; otherwise on a thread that may block. The response waits for the log like the response to

@@ -12,8 +12,8 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, lite};
 
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
-use crate::messaging::group_topics::{GroupTopics, popped_topic};
-use crate::messaging::lite_lag::{LiteGroupLag, unclaimed_messages};
+use crate::group_topics::{GroupTopics, popped_topic};
+use crate::pop::lite_lag::{LiteGroupLag, unclaimed_messages};
 
 /// Opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(

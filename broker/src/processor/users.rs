@@ -17,7 +17,7 @@ use remoting::{ClientConfig, RemotingClient};
 
 use super::handler::{ExtFieldAccess as _, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::authorization::{PRINCIPAL_ADDRESS, PRINCIPAL_USER};
-use crate::ha::{metadata_sync, peer};
+use crate::replication::ha::{metadata_sync, peer};
 
 /// Size of one part of the response to slaves, in bytes. The last user may exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;

@@ -13,7 +13,7 @@ use super::model::{
 };
 use super::process::{BackgroundStep, SEGMENT_BYTES};
 use super::producers::{LONG_DELAY_MS, number_of};
-use crate::messaging::transaction_check;
+use crate::transaction::transaction_check;
 
 /// Whatever is not done after this many rounds of all background work never will be.
 const MAX_ROUNDS: u32 = 30;

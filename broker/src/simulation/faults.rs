@@ -17,7 +17,7 @@ use super::link::{copy_log, ha_steps};
 use super::model::{Event, MessageNumber, Name, PULL_GROUP, Setting, all_queues};
 use super::process::{BackgroundStep, SimulatedBroker};
 use super::producers::{PRODUCER_GROUP, number_of};
-use crate::ha::metadata_sync;
+use crate::replication::ha::metadata_sync;
 
 /// What a fault of the master may take from the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

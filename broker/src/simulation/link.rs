@@ -13,7 +13,7 @@ use remoting::RemotingClient;
 use store::MessageStore;
 
 use super::process::{BROKER_NAME, SimulatedBroker};
-use crate::ha::simulation::HaSteps;
+use crate::replication::ha::simulation::HaSteps;
 
 /// The replication steps of a broker that reaches this peer, or none.
 pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>) -> HaSteps {

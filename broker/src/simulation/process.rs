@@ -27,12 +27,12 @@ use super::connection::{ResponseFuture, SimulatedConnection};
 use super::link::SharedLink;
 use super::machine::{SimulatedTime, Volume};
 use crate::context::BrokerServices;
-use crate::messaging::compaction::CompactionService;
-use crate::messaging::lite_expiry::LiteTopicExpiry;
-use crate::messaging::revive::{PopReviveService, PopReviveWorkerState};
-use crate::messaging::transaction_check::{TransactionCheckService, TransactionCheckWorkerState};
+use crate::pop::revive::{PopReviveService, PopReviveWorkerState};
 use crate::processor::RequestDispatcher;
+use crate::retention::compaction::CompactionService;
+use crate::retention::lite_expiry::LiteTopicExpiry;
 use crate::state_log::StateLogService;
+use crate::transaction::transaction_check::{TransactionCheckService, TransactionCheckWorkerState};
 use crate::{BrokerConfig, BrokerSettings, broker};
 
 pub(super) const BROKER_NAME: &str = "broker-a";
@@ -148,7 +148,7 @@ pub(super) struct SimulatedBroker {
     leases: (PopReviveService, PopReviveWorkerState),
     lite_expiry: LiteTopicExpiry,
     /// The store keeps only a weak reference.
-    _ha: Arc<crate::ha::HaService>,
+    _ha: Arc<crate::replication::ha::HaService>,
 }
 
 fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use broker::dledger::metadata::{
+use broker::replication::dledger::metadata::{
     MetadataCheckpoint, ReplicatedMetadataState, ReplicatedMetadataTables,
 };
 use broker_core::metadata::committer::{

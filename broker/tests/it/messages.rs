@@ -546,7 +546,7 @@ async fn a_delayed_message_arrives_when_it_is_due() {
 /// write ([`broker::group_commit`]).
 fn in_turns(test: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    broker::messaging::group_commit::install(&mut runtime)
+    broker::append::group_commit::install(&mut runtime)
         .worker_threads(2)
         .enable_all()
         .build()

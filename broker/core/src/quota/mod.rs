@@ -15,6 +15,10 @@ use protocol::quota::{Quota, QuotaKind};
 
 use self::rate::RateLimit;
 
+/// Longest wait of a request whose client does not say how long it waits. Stock producers give up
+/// after 3 s.
+pub const MAX_DELAY: Duration = Duration::from_secs(2);
+
 /// Limit of waiting polls for a quota that names none. Polls that wait for a quota take memory.
 const MAX_WAITING_POLLS: u64 = 100_000;
 

@@ -26,7 +26,7 @@ async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
     same_queues(&master, &slave);
     assert_eq!(client.bodies(0).await.len(), 400);
     eventually("the slave is ready", async || {
-        broker::ha::ready(&slave.state).is_ok()
+        broker::replication::ha::ready(&slave.state).is_ok()
     })
     .await;
     slave.shutdown().await;
@@ -104,7 +104,7 @@ async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
     let slave = start_broker(config).await;
     points_at(&slave, &master);
     eventually("it says why", async || {
-        let reason = broker::ha::ready(&slave.state).unwrap_err();
+        let reason = broker::replication::ha::ready(&slave.state).unwrap_err();
         reason.contains("mappedFileSizeCommitLog")
     })
     .await;

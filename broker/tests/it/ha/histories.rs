@@ -112,7 +112,9 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
         );
         points_at(&slave, &master);
         let refuses = || {
-            let reason = broker::ha::ready(&slave.state).err().unwrap_or_default();
+            let reason = broker::replication::ha::ready(&slave.state)
+                .err()
+                .unwrap_or_default();
             reason.contains("have nothing in common")
         };
         eventually("it says why", async || refuses()).await;
@@ -160,7 +162,7 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
     let end = slave.state.store.written();
     points_at(&slave, &master);
     eventually("it says why", async || {
-        let reason = broker::ha::ready(&slave.state).unwrap_err();
+        let reason = broker::replication::ha::ready(&slave.state).unwrap_err();
         reason.contains("It keeps them")
     })
     .await;

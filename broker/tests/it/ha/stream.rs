@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use broker::ha::protocol::{HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header};
+use broker::replication::ha::protocol::{
+    HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header,
+};
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::MasterAddress;
 use bytes::BytesMut;
@@ -423,7 +425,7 @@ async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
         }
     });
     eventually("it says why", async || {
-        let reason = broker::ha::ready(&slave.state).err();
+        let reason = broker::replication::ha::ready(&slave.state).err();
         reason.is_some_and(|reason| reason.contains("the two logs differ"))
     })
     .await;

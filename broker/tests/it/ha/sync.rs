@@ -47,13 +47,15 @@ impl FakeSlave {
                 }
             };
             let taking = async {
-                let mut chunks = broker::ha::protocol::HaChunkReader::default();
+                let mut chunks = broker::replication::ha::protocol::HaChunkReader::default();
                 let mut input = vec![0; 64 << 10];
                 while let Ok(n @ 1..) = reader.read(&mut input).await {
                     let mut bytes = &input[..n];
                     while let Some(piece) = chunks.next(&mut bytes).unwrap() {
-                        if let broker::ha::protocol::HaStreamEvent::Data {
-                            position, bytes, ..
+                        if let broker::replication::ha::protocol::HaStreamEvent::Data {
+                            position,
+                            bytes,
+                            ..
                         } = piece
                         {
                             seen.send_replace(position + bytes.len() as u64);

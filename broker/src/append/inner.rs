@@ -1,0 +1,247 @@
+//! Messages that the broker stores itself, for example messages that consumers returned, delayed
+//! messages that are due, and the results of transactions.
+
+use std::borrow::Cow;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
+use protocol::message::{MessageRecordView, set_property};
+use smallvec::SmallVec;
+use store::{
+    AppendResult, ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage,
+    TIMER_TOPIC, TagsCode,
+};
+
+use super::delivery_time::{DeliveryTimeLimits, out_ms, set_target};
+use super::properties::{scan, tags_code};
+
+/// A message that the broker stores itself, with all its properties.
+#[derive(Clone, Copy)]
+pub(crate) struct InnerMessage<'a> {
+    /// Target topic. With a delay level above 0, the message goes to the schedule topic first, and
+    /// with a delivery time to the timer topic.
+    pub topic: &'a Topic,
+    /// Target queue.
+    pub queue_id: i32,
+    /// The producer's flag.
+    pub flag: i32,
+    /// System flag, including the transaction bits.
+    pub sys_flag: i32,
+    /// When the producer created the message.
+    pub born_timestamp: i64,
+    /// The producer's address.
+    pub born_host: SocketAddr,
+    /// How many times consumers failed to handle the message.
+    pub reconsume_times: i32,
+    /// Offset of the half message, if this message commits a transaction.
+    pub prepared_transaction_offset: i64,
+    /// Body as stored.
+    pub body: &'a [u8],
+    /// Properties as stored.
+    pub properties: &'a str,
+    /// Delay level, or 0 for none.
+    pub delay_level: i32,
+}
+
+/// A copy of a message for the first queue of another topic.
+pub(crate) fn copy_of<'a>(
+    record: &MessageRecordView<'a>,
+    topic: &'a Topic,
+    properties: &'a str,
+) -> InnerMessage<'a> {
+    InnerMessage {
+        topic,
+        queue_id: 0,
+        flag: record.flag,
+        sys_flag: record.sys_flag,
+        born_timestamp: record.born_timestamp,
+        born_host: record.born_host,
+        reconsume_times: record.reconsume_times,
+        prepared_transaction_offset: 0,
+        body: record.body,
+        properties,
+        delay_level: 0,
+    }
+}
+
+/// A message that the broker writes for itself.
+pub(crate) fn of_broker<'a>(
+    broker: &BrokerState,
+    topic: &'a Topic,
+    body: &'a [u8],
+) -> InnerMessage<'a> {
+    InnerMessage {
+        topic,
+        queue_id: 0,
+        flag: 0,
+        sys_flag: 0,
+        born_timestamp: broker.node.clock.now_ms(),
+        born_host: broker.node.store_host(),
+        reconsume_times: 0,
+        prepared_transaction_offset: 0,
+        body,
+        properties: "",
+        delay_level: 0,
+    }
+}
+
+/// Stores the message and waits until it is written. Blocks, so call it only from a thread that may
+/// block.
+pub(crate) fn put_message(
+    broker: &BrokerState,
+    message: &InnerMessage<'_>,
+) -> Result<AppendResult, PutError> {
+    if !broker.node.is_master() {
+        return Err(PutError::Busy("this broker is not the master of its group"));
+    }
+    let era = broker.acks.epoch();
+    let appended = append_inner(broker, std::slice::from_ref(message))?;
+    if broker.wait_written(appended.end, era) {
+        Ok(appended)
+    } else {
+        Err(PutError::Busy("the log was not written in time"))
+    }
+}
+
+/// Appends either all messages or none. The caller must then write the log.
+pub(crate) fn append_inner(
+    broker: &BrokerState,
+    messages: &[InnerMessage<'_>],
+) -> Result<AppendResult, PutError> {
+    let mut placed: SmallVec<[TargetQueueAndProperties<'_>; 4]> = SmallVec::new();
+    for message in messages {
+        placed.push(place(broker, message)?);
+    }
+    let puts: SmallVec<[PutMessage<'_>; 4]> = messages
+        .iter()
+        .zip(&placed)
+        .map(|(message, placed)| PutMessage {
+            queue: &placed.queue,
+            flag: message.flag,
+            sys_flag: message.sys_flag,
+            born_timestamp: message.born_timestamp,
+            born_host: message.born_host,
+            store_host: broker.node.store_host(),
+            reconsume_times: message.reconsume_times,
+            prepared_transaction_offset: message.prepared_transaction_offset,
+            body: message.body,
+            properties: &placed.properties,
+            tags_code: placed.tags_code,
+            unique_key: placed.unique_key,
+            keys: placed.keys,
+        })
+        .collect();
+    append(&broker.store, DiskReservePriority::FollowUp, &puts)
+}
+
+/// The queue and the properties under which a message is stored.
+struct TargetQueueAndProperties<'a> {
+    queue: Arc<ConsumeQueue>,
+    properties: Cow<'a, [u8]>,
+    tags_code: TagsCode,
+    unique_key: &'a str,
+    keys: &'a str,
+}
+
+fn place<'a>(
+    broker: &BrokerState,
+    message: &InnerMessage<'a>,
+) -> Result<TargetQueueAndProperties<'a>, PutError> {
+    let seen = scan(message.properties.as_bytes());
+    let mut properties = Cow::Borrowed(message.properties.as_bytes());
+    let levels = broker.schedule.levels();
+    let level = message.delay_level.min(levels.max());
+    let (queue, tags_code) = if level > 0 {
+        let properties = properties.to_mut();
+        set_property(properties, "REAL_TOPIC", message.topic.name().as_bytes());
+        let queue_id = message.queue_id.to_string();
+        set_property(properties, "REAL_QID", queue_id.as_bytes());
+        let scheduled = system_topic(broker, SCHEDULE_TOPIC)?;
+        let queue = Arc::clone(queue_of(broker, &scheduled, level - 1)?);
+        (queue, TagsCode::DelayMs(levels.delay_ms(level)))
+    } else {
+        let tags = TagsCode::Hash(tags_code(&message.properties[seen.tags]));
+        // The broker's own copies of a half message do not wait: the message will, after its
+        // commit.
+        let may_wait = broker.timers.settings().enabled && message.topic.may_be_sent_to;
+        let slot = if seen.timer && may_wait {
+            let rules = DeliveryTimeLimits::new(broker, &broker.node.config());
+            out_ms(&properties, broker.node.clock.now_ms(), &rules)
+                .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))?
+        } else {
+            None
+        };
+        match slot {
+            Some(slot) => {
+                let name = message.topic.name();
+                set_target(properties.to_mut(), name, message.queue_id, slot);
+                let waiting = system_topic(broker, TIMER_TOPIC)?;
+                (Arc::clone(queue_of(broker, &waiting, 0)?), tags)
+            }
+            None => (
+                Arc::clone(queue_of(broker, message.topic, message.queue_id)?),
+                tags,
+            ),
+        }
+    };
+    Ok(TargetQueueAndProperties {
+        queue,
+        properties,
+        tags_code,
+        unique_key: &message.properties[seen.unique_key],
+        keys: &message.properties[seen.keys],
+    })
+}
+
+/// Appends either all messages or none.
+pub(crate) fn append(
+    store: &MessageStore,
+    priority: DiskReservePriority,
+    messages: &[PutMessage<'_>],
+) -> Result<AppendResult, PutError> {
+    match store.append_with(priority, messages) {
+        Err(PutError::Busy(_)) => {
+            // The buffer may be full of messages of this same socket read. Write them and try once
+            // more.
+            store.drive();
+            store.append_with(priority, messages)
+        }
+        other => other,
+    }
+}
+
+/// Returns a topic that every broker creates at its start.
+pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
+    let topic = broker.metadata.topics.get(name);
+    topic.ok_or(PutError::Busy("a system topic is missing"))
+}
+
+/// Returns a topic with one queue that the broker creates when it needs it. Creating it blocks.
+pub(crate) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
+    let topics = &broker.metadata.topics;
+    if let Some(topic) = topics.get(name) {
+        return Ok(topic);
+    }
+    let made = topics.create_for_group(name, 1, perm::READ | perm::WRITE, false);
+    let topic = made.map_err(|_| PutError::Busy("a topic of the broker cannot be made"))?;
+    // Otherwise, after a crash, the broker would have messages of an unknown topic.
+    broker.state_log.flush_metadata()?;
+    Ok(topic)
+}
+
+pub(crate) fn queue_of<'t>(
+    broker: &BrokerState,
+    topic: &'t Topic,
+    queue_id: i32,
+) -> Result<&'t Arc<ConsumeQueue>, PutError> {
+    match topic.queue(&broker.store, queue_id) {
+        Some(Ok(queue)) => Ok(queue),
+        Some(Err(error)) => {
+            tracing::error!(topic = topic.name(), queue_id, %error, "cannot open the queue");
+            Err(PutError::Busy("the queue cannot be opened"))
+        }
+        None => Err(PutError::Busy("no such queue")),
+    }
+}

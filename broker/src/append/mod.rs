@@ -1,0 +1,9 @@
+//! What all features need to store a message: its properties, the broker's own messages, and the
+//! batching of writes ([`group_commit`]).
+
+pub(crate) mod delivery_time;
+pub mod group_commit;
+pub(crate) mod half_message;
+pub(crate) mod inner;
+pub(crate) mod properties;
+pub(crate) mod static_topics;

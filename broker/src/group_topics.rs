@@ -1,0 +1,78 @@
+//! Which topics a consumer group reads. Statistics, metrics, tools and the operator all ask here.
+//!
+//! Offsets outlast a subscription, so some of a group's offsets may be leftovers. That is assumed
+//! only if its members are online and all name other topics (upstream `AdminBrokerProcessor`), and
+//! none of them has read the topic since.
+
+use std::collections::BTreeSet;
+
+use broker_core::BrokerState;
+use broker_core::pop::PopTopicKind;
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+
+use crate::pop::lite_lag::bound_parent;
+
+/// What is known about the topics of one group at one moment.
+pub(crate) struct GroupTopics<'a> {
+    broker: &'a BrokerState,
+    group: &'a str,
+    /// The topics that its members subscribe to, or read without a subscription.
+    current: BTreeSet<String>,
+    /// Whether the group reads no others.
+    is_complete: bool,
+    /// A group of lite consumers reads the lite topics of its parent, not the parent's queues.
+    parent: Option<String>,
+}
+
+impl<'a> GroupTopics<'a> {
+    pub(crate) fn of(broker: &'a BrokerState, group: &'a str) -> Self {
+        let members = broker.clients.consumers.group(group);
+        let mut current = broker.metadata.offsets.active_topics(group);
+        current.extend(members.iter().flat_map(|all| all.topics_of_members()));
+        Self {
+            broker,
+            group,
+            current,
+            is_complete: members.is_some_and(|all| !all.has_member_without_subscription()),
+            parent: bound_parent(broker, group),
+        }
+    }
+
+    /// Whether the group's offsets in the queues of this topic count.
+    pub(crate) fn reads(&self, topic: &str) -> bool {
+        // Nobody needs to subscribe to retries: they come with their topic.
+        let is_current = |topic: &str| self.current.contains(topic);
+        self.parent.as_deref() != Some(topic)
+            && (!self.is_complete
+                || is_current(topic)
+                || topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(self.group)
+                || popped_topic(self.broker, self.group, topic).is_some_and(is_current))
+    }
+
+    /// The topics that the group reads, and for which it has committed offsets.
+    pub(crate) fn committed(&self) -> BTreeSet<String> {
+        let mut topics = self.broker.metadata.offsets.topics_of_group(self.group);
+        topics.retain(|topic| self.reads(topic));
+        topics
+    }
+
+    /// All topics that the group is known to read.
+    pub(crate) fn all(&self) -> BTreeSet<String> {
+        let mut topics = self.committed();
+        let current = self.current.iter().filter(|topic| self.reads(topic));
+        topics.extend(current.cloned());
+        topics
+    }
+}
+
+/// The topic whose popped messages this group retries from this retry topic.
+pub(crate) fn popped_topic<'a>(
+    broker: &BrokerState,
+    group: &str,
+    retries: &'a str,
+) -> Option<&'a str> {
+    [PopTopicKind::Retry, PopTopicKind::RetryV2]
+        .into_iter()
+        .filter_map(|source| source.original(group, retries))
+        .find(|topic| broker.metadata.topics.get(topic).is_some())
+}

@@ -1,0 +1,472 @@
+//! Acknowledges popped messages and changes how long they are on lease (upstream
+//! `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`).
+//!
+//! A change counts in memory at once. The caller collects the changes of several requests and
+//! stores them in one record before it answers.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::LEASE_TOPIC;
+use broker_core::pop::handle::ReceiptHandle;
+use broker_core::pop::queue::{PopBatchId, PopLeaseChange, PopLeaseHolder, QueuePopLeases};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{PopQueueId, PopTopicKind};
+use bytes::Bytes;
+use protocol::message::MessageRecordView;
+use protocol::{lite, response_code};
+use store::{AppendResult, PutError};
+use tokio::time::timeout;
+
+use super::append_leases;
+use super::pop_request::ConsumeRequest;
+use crate::append::group_commit::DurabilityTarget;
+use crate::append::inner::own_topic;
+use crate::authorization::Authorized;
+use crate::request_error::RequestError;
+
+/// How long a request waits until the leases have been read from the log.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A message that a consumer has popped, within its group and topic.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PoppedMessageId {
+    pub(crate) queue: PopQueueId,
+    pub(crate) batch: PopBatchId,
+    pub(crate) offset: i64,
+}
+
+impl From<&ReceiptHandle> for PoppedMessageId {
+    fn from(handle: &ReceiptHandle) -> Self {
+        Self {
+            queue: handle.queue,
+            batch: handle.batch,
+            offset: handle.offset,
+        }
+    }
+}
+
+/// The same with its group and topic, for the broker's own changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeasedMessageRef<'a> {
+    pub(super) group: &'a str,
+    /// The original topic, also if the message comes from a retry topic; or the queue of a lite
+    /// topic.
+    pub(super) topic: &'a str,
+    pub(super) queue: PopQueueId,
+    pub(super) batch: PopBatchId,
+    pub(super) offset: i64,
+}
+
+/// The topic under which the table has the lease on a message, and the message's id there.
+/// Consumers of lite topics are not told where a batch starts.
+fn locate<'a>(
+    broker: &BrokerState,
+    request: &'a ConsumeRequest<'_>,
+    lite_topic: Option<&str>,
+    mut message: PoppedMessageId,
+) -> (Cow<'a, str>, PoppedMessageId) {
+    let Some(name) = lite_topic else {
+        return (Cow::Borrowed(&request.topic), message);
+    };
+    let queue = lite::queue_name(&request.topic, name);
+    message.queue = PopQueueId::LITE;
+    if let Some(consumption) = broker.leases.find(&request.group, &queue)
+        && let Some(book) = consumption.lock()
+        && let Some(leases) = book.queues.get(&message.queue)
+        && let Some(batch) = leases.batch_of(message.batch.pop_time, message.offset)
+    {
+        message.batch = batch;
+    }
+    (Cow::Owned(queue), message)
+}
+
+/// How long a message stays on lease from now on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InvisibleTime {
+    pub(crate) ms: i64,
+    /// Its next delivery counts as the same attempt.
+    pub(crate) is_suspended: bool,
+}
+
+impl InvisibleTime {
+    /// The attempt has failed if the message is not acknowledged within this time.
+    pub(super) fn counted(ms: i64) -> Self {
+        Self {
+            ms,
+            is_suspended: false,
+        }
+    }
+}
+
+/// What an acknowledgement has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AckOutcome {
+    /// The message was on lease with this handle.
+    Released,
+    /// Its lease had ended before, and nobody has it.
+    EndedBefore,
+    /// The handle is void: another consumer may have the message.
+    NotHeld,
+}
+
+/// Ends the leases of messages that were consumed. `outcome` is called for each, in order.
+pub(crate) fn acknowledge_all(
+    broker: &BrokerState,
+    request: &Authorized<ConsumeRequest<'_>>,
+    lite_topic: Option<&str>,
+    messages: &[PoppedMessageId],
+    writer: &mut PopLeaseRecordWriter,
+    mut outcome: impl FnMut(AckOutcome),
+) {
+    let group = &*request.group;
+    if lite_topic.is_none() {
+        return release(broker, (group, &request.topic), messages, writer, outcome);
+    }
+    for message in messages {
+        let (queue, message) = locate(broker, request, lite_topic, *message);
+        release(broker, (group, &queue), &[message], writer, &mut outcome);
+    }
+}
+
+/// The same for a message that the broker has moved to another topic.
+pub(super) fn acknowledge(
+    broker: &BrokerState,
+    claim: &LeasedMessageRef<'_>,
+    writer: &mut PopLeaseRecordWriter,
+) {
+    let message = PoppedMessageId {
+        queue: claim.queue,
+        batch: claim.batch,
+        offset: claim.offset,
+    };
+    release(
+        broker,
+        (claim.group, claim.topic),
+        &[message],
+        writer,
+        |_| {},
+    );
+}
+
+/// Neighbours from one batch are one change in the log, and one commit.
+fn release(
+    broker: &BrokerState,
+    (group, topic): (&str, &str),
+    messages: &[PoppedMessageId],
+    writer: &mut PopLeaseRecordWriter,
+    mut outcome: impl FnMut(AckOutcome),
+) {
+    let consumption = broker.leases.find(group, topic);
+    let mut book = consumption.as_ref().and_then(|found| found.lock());
+    let (is_lite, mut frees_queue) = (topic.starts_with(lite::QUEUE_PREFIX), false);
+    for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
+        let PoppedMessageId { queue, batch, .. } = run[0];
+        let Some(leases) = book.as_mut().and_then(|book| book.queues.get_mut(&queue)) else {
+            // A lite topic has no entry after its last acknowledgement.
+            let offsets = &broker.metadata.offsets;
+            let committed = is_lite.then(|| offsets.query(group, topic, 0)).flatten();
+            for message in run {
+                outcome(match committed {
+                    Some(committed) if message.offset < committed => AckOutcome::EndedBefore,
+                    _ => AckOutcome::NotHeld,
+                });
+            }
+            continue;
+        };
+        let mut released = 0;
+        for message in run {
+            outcome(match leases.release(batch, message.offset) {
+                Some(PopLeaseChange::Released { messages, .. }) => {
+                    released |= messages;
+                    AckOutcome::Released
+                }
+                _ if leases.has_ended(message.offset) => AckOutcome::EndedBefore,
+                _ => AckOutcome::NotHeld,
+            });
+        }
+        if released != 0 {
+            let change = PopLeaseChange::Released {
+                id: batch,
+                messages: released,
+            };
+            let was_ordered = leases.is_ordered();
+            leases.apply(&change);
+            writer.push(group, topic, queue, &change);
+            commit(broker, group, topic, queue, leases);
+            let is_drained = is_lite
+                && leases.batches() == 0
+                && leases.next() >= broker.store.max_offset(topic, 0);
+            frees_queue |=
+                was_ordered && !is_drained && !leases.is_taken(broker.node.clock.now_ms());
+        }
+    }
+    drop(book);
+    if let Some(consumption) = consumption.as_ref().filter(|_| is_lite) {
+        broker.leases.remove_if_idle(consumption);
+    }
+    if frees_queue {
+        broker.wake_consumers(topic, group);
+    }
+}
+
+/// [`extend`] for a consumer.
+pub(crate) fn change_invisible_time(
+    broker: &BrokerState,
+    request: &Authorized<ConsumeRequest<'_>>,
+    lite_topic: Option<&str>,
+    message: PoppedMessageId,
+    time: InvisibleTime,
+    writer: &mut PopLeaseRecordWriter,
+) -> Option<PopBatchId> {
+    let (topic, message) = locate(broker, request, lite_topic, message);
+    let claim = LeasedMessageRef {
+        group: &request.group,
+        topic: &topic,
+        queue: message.queue,
+        batch: message.batch,
+        offset: message.offset,
+    };
+    extend(broker, &claim, time, writer)
+}
+
+/// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not
+/// on lease with this handle.
+pub(super) fn extend(
+    broker: &BrokerState,
+    claim: &LeasedMessageRef<'_>,
+    time: InvisibleTime,
+    writer: &mut PopLeaseRecordWriter,
+) -> Option<PopBatchId> {
+    let consumption = broker.leases.find(claim.group, claim.topic)?;
+    let mut book = consumption.lock()?;
+    let leases = book.queues.get_mut(&claim.queue)?;
+    let now = broker.node.clock.now_ms();
+    let until = now.saturating_add(time.ms.max(0));
+    let (id, changes) = if time.is_suspended {
+        leases.suspend(claim.batch, claim.offset, (now, until))?
+    } else {
+        leases.extend(claim.batch, claim.offset, (now, until))?
+    };
+    for change in &changes {
+        leases.apply(change);
+        writer.push(claim.group, claim.topic, claim.queue, change);
+    }
+    drop(book);
+    broker.leases.schedule_expiry(until);
+    Some(id)
+}
+
+/// The position in the log of a message that is on lease with this handle. May read from disk.
+pub(crate) fn position_if_held(
+    broker: &BrokerState,
+    request: &Authorized<ConsumeRequest<'_>>,
+    lite_topic: Option<&str>,
+    message: PoppedMessageId,
+) -> Option<i64> {
+    let (
+        topic,
+        PoppedMessageId {
+            queue,
+            batch,
+            offset,
+        },
+    ) = locate(broker, request, lite_topic, message);
+    let consumption = broker.leases.find(&request.group, &topic)?;
+    consumption
+        .lock()?
+        .queues
+        .get(&queue)?
+        .release(batch, offset)?;
+    let stored = queue.source.topic(&request.group, &topic);
+    let bytes = record_at(broker, &stored, queue.id, offset)?;
+    Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)
+}
+
+/// Puts what is left of a batch on lease for this time from now on. Its handles stay valid.
+/// `holder` is set if further renewals follow. Returns false if nothing is left.
+pub(crate) fn renew(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    (queue, batch): (PopQueueId, PopBatchId),
+    invisible_ms: i64,
+    holder: Option<PopLeaseHolder>,
+    writer: &mut PopLeaseRecordWriter,
+) -> bool {
+    let Some(consumption) = broker.leases.find(group, topic) else {
+        return false;
+    };
+    let Some(mut book) = consumption.lock() else {
+        return false;
+    };
+    let Some(leases) = book.queues.get_mut(&queue) else {
+        return false;
+    };
+    let until = broker.node.clock.now_ms().saturating_add(invisible_ms);
+    let Some(change) = leases.renew(batch, until, holder) else {
+        return false;
+    };
+    leases.apply(&change);
+    writer.push(group, topic, queue, &change);
+    drop(book);
+    broker.leases.schedule_expiry(until);
+    true
+}
+
+/// Begins a queue again at another offset, because it was reset.
+pub(super) fn restart(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    (id, leases): (PopQueueId, &mut QueuePopLeases),
+    next: i64,
+) {
+    if !leases.is_idle() || leases.next() != next {
+        log_restart(broker, group, topic, (id, leases), next);
+    }
+}
+
+/// The same, also if that changes nothing in memory.
+pub(super) fn log_restart(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    (id, leases): (PopQueueId, &mut QueuePopLeases),
+    next: i64,
+) {
+    let change = PopLeaseChange::Restarted { next };
+    leases.apply(&change);
+    let mut writer = PopLeaseRecordWriter::default();
+    writer.push(group, topic, id, &change);
+    if let Err(error) = store(broker, &mut writer) {
+        tracing::warn!(group, topic, %error, "a reset offset is lost if the broker stops now");
+    }
+}
+
+/// Waits a limited time until a new master has read the leases.
+pub(crate) async fn loaded(broker: &BrokerState) {
+    if !broker.leases.is_loaded() {
+        let _ = timeout(LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
+    }
+}
+
+/// Blocks until a new master has read the leases. A reset or a deletion before that would miss
+/// them, and they would come back.
+pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
+    let is_ready = || broker.leases.is_loaded() || !broker.node.is_master();
+    if !is_ready() {
+        broker.node.clock.wait(&is_ready, &mut || {
+            broker.pools.blocking.wait(loaded(broker));
+        });
+    }
+    let remark = "the leases of popped messages are being read from the log";
+    let busy = || RequestError::new(response_code::SYSTEM_BUSY, remark);
+    is_ready().then_some(()).ok_or_else(busy)
+}
+
+/// The offset of a queue was reset by a request. Without this, the old leases would come back after
+/// a restart, if no consumer pops before.
+pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
+    let id = PopQueueId {
+        source: PopTopicKind::Topic,
+        id: queue_id,
+    };
+    if let Some(consumption) = broker.leases.find(group, topic)
+        && let Some(mut book) = consumption.lock()
+        && let Some(leases) = book.queues.get_mut(&id)
+    {
+        restart(broker, group, topic, (id, leases), next);
+    }
+    broker.wake_consumers(topic, group);
+}
+
+/// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
+pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
+    broker.leases.remove_queues(|group, _, _| group == deleted);
+    let mut writer = PopLeaseRecordWriter::default();
+    // Idle queues are not in the table, but a new master may still read their records.
+    let queue = broker.store.find_queue(LEASE_TOPIC, 0);
+    if queue.is_some_and(|queue| queue.end_offset() > 0) {
+        writer.push_group_cleared(deleted);
+    }
+    store(broker, &mut writer)?;
+    broker.store.drive();
+    Ok(())
+}
+
+/// Commits the offset of the first message that is not acknowledged.
+pub(super) fn commit(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    id: PopQueueId,
+    leases: &QueuePopLeases,
+) {
+    let stored = id.source.topic(group, topic);
+    let offsets = &broker.metadata.offsets;
+    offsets.advance(group, &stored, id.id, leases.committable_offset());
+}
+
+/// Appends the collected changes. The caller must write the log. Returns `None` if there are no
+/// changes.
+pub(crate) fn store(
+    broker: &BrokerState,
+    writer: &mut PopLeaseRecordWriter,
+) -> Result<Option<AppendResult>, PutError> {
+    if writer.is_empty() {
+        return Ok(None);
+    }
+    let topic = own_topic(broker, LEASE_TOPIC)?;
+    append_leases(broker, &topic, &writer.take()).map(Some)
+}
+
+/// The same for the changes of consumers. Their responses wait like those of sends, but never for a
+/// slave that is away.
+pub(crate) fn store_for_response(
+    broker: &BrokerState,
+    writer: &mut PopLeaseRecordWriter,
+) -> Result<DurabilityTarget, RequestError> {
+    let mut target = DurabilityTarget::nothing(broker);
+    if let Some(appended) = store(broker, writer).map_err(|error| refusal(&error))? {
+        (target.level, _) = broker.ack_level(&broker.node.config(), false, appended.end);
+        target.end = appended.end;
+    }
+    Ok(target)
+}
+
+/// The response if leases cannot be stored.
+pub(crate) fn refusal(error: &PutError) -> RequestError {
+    let code = match error {
+        PutError::Busy(_) => response_code::SYSTEM_BUSY,
+        PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,
+        _ => response_code::SYSTEM_ERROR,
+    };
+    RequestError::new(code, format!("the lease cannot be stored: {error}"))
+}
+
+/// The record at an offset of a queue. May read from disk.
+pub(super) fn record_at(
+    broker: &BrokerState,
+    topic: &str,
+    queue_id: i32,
+    offset: i64,
+) -> Option<Bytes> {
+    let units = broker.store.query_consume_queue(topic, queue_id, offset, 1);
+    let (phy_offset, ..) = *units.first()?;
+    let bytes = broker
+        .store
+        .record_at_known(u64::try_from(phy_offset).ok()?)?;
+    // The log may begin after this offset.
+    let is_it =
+        MessageRecordView::parse(&bytes).is_ok_and(|record| offset_in(topic, &record) == offset);
+    is_it.then_some(bytes)
+}
+
+/// The offset of a record in a queue of this topic, which may be the queue of a lite topic.
+pub(super) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
+    let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
+    let position = is_lite.then(|| lite::position(record.properties)).flatten();
+    position.map_or(record.queue_offset, |(_, offset)| offset)
+}

@@ -1,0 +1,1142 @@
+//! Hands out messages to consumers that pop (upstream `PopMessageProcessor`). What a lease is, and
+//! where leases are stored, is explained in [`broker_core::pop`].
+//!
+//! An [`attempt`] reads only from memory. If it needs the disk, [`pop`] continues with
+//! [`attempt_with_disk`] on a thread that may block.
+
+mod checkpoints;
+pub(crate) mod leases;
+mod lite;
+pub(crate) mod lite_lag;
+pub(crate) mod lite_subscription;
+pub(crate) mod pop_request;
+mod quotas;
+pub(crate) mod retries;
+pub(crate) mod revive;
+pub(crate) mod send_back;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use broker_core::BrokerState;
+use broker_core::ack::SendAckLevel;
+use broker_core::filter::SubscriptionFilter;
+use broker_core::longpolling::{SuspendedPopCriteria, SuspendedPopGuard};
+use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
+use broker_core::pop::queue::{
+    MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
+};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopQueueId, PopTopicKind};
+use broker_core::quota::{QuotaLimiter, RequestQuotas};
+use bytes::BytesMut;
+use memory::{MemoryReservation, PollReservation, SMALL_BYTES};
+use protocol::message::records;
+use smallvec::SmallVec;
+use store::{
+    AppendResult, ConsumeQueue, DiskReservePriority, GetMessageOutcome, GetMessageRequest,
+    GetMessageResult, GetMessageStatus, PutError, PutMessage, TagsCode,
+};
+use tokio::sync::oneshot;
+
+use self::leases::InvisibleTime;
+pub(crate) use self::lite::LiteConsumer;
+use self::lite::ReadyListGuard;
+use self::revive::PopRedelivery;
+use crate::append::group_commit::DurabilityTarget;
+use crate::append::inner::{append, own_topic, queue_of};
+use crate::pull;
+use crate::send::put::busy;
+
+use crate::request_error::RequestError;
+
+/// Most bytes of messages in one response. A single message may be longer.
+const MAX_BYTES: usize = 1 << 20;
+/// A pop looks for messages for at least this time, also if its consumer does not wait for new
+/// ones.
+const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
+/// One in so many pops begins with the messages that are handed out again; the others read them
+/// last (upstream `popFromRetryProbability` 20).
+const RETRIES_FIRST: u16 = 5;
+/// A message that could not be sent to its consumer is free after this time.
+const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
+
+/// A checked pop.
+pub(crate) struct ValidatedPopRequest {
+    pub(crate) group: Box<str>,
+    pub(crate) topic: Arc<Topic>,
+    /// `None` for any queue.
+    pub(crate) queue_id: Option<i32>,
+    pub(crate) max_count: usize,
+    /// How long nobody else gets the messages.
+    pub(crate) invisible_ms: i64,
+    pub(crate) filter: SubscriptionFilter,
+    /// Counts the filter in the memory budget.
+    pub(crate) filter_memory: PollReservation,
+    /// Where a group begins that is new: at the last message, or at the first.
+    pub(crate) from_last: bool,
+    /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
+    /// may be empty.
+    pub(crate) attempt: Option<Box<str>>,
+    /// The connection of the consumer, or 0.
+    pub(crate) connection: u64,
+    /// The quota of the consumer's user.
+    pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
+    /// Set if the messages come from the lite topics of `topic`.
+    pub(crate) lite: Option<LiteConsumer>,
+}
+
+impl ValidatedPopRequest {
+    fn quotas(&self) -> RequestQuotas<'_> {
+        self.topic.quotas(self.user_quota.as_ref())
+    }
+}
+
+/// Messages for one consumer.
+#[derive(Debug)]
+pub(crate) struct PopResult {
+    pub(crate) pop_time: i64,
+    /// Number of messages that are left.
+    pub(crate) rest: i64,
+    pub(crate) parts: SmallVec<[PoppedQueueBatch; 4]>,
+    /// The records as they are stored.
+    pub(crate) records: BytesMut,
+    /// Their part of the memory budget, unless they are small. It must go with the response.
+    pub(crate) memory: Option<MemoryReservation>,
+    /// The response waits until the leases are in the log.
+    pub(crate) target: DurabilityTarget,
+}
+
+/// The messages from one queue.
+#[derive(Debug)]
+pub(crate) struct PoppedQueueBatch {
+    /// The name of the queue, if it is that of a lite topic.
+    pub(crate) lite_queue: Option<Box<str>>,
+    pub(crate) queue: PopQueueId,
+    pub(crate) batch: PopBatchId,
+    pub(crate) offsets: Vec<i64>,
+    /// In an ordered queue: how many times each message was handed out before.
+    pub(crate) repeats: Box<[u16]>,
+    /// Place of the records in [`Popped::records`].
+    pub(crate) records: Range<usize>,
+}
+
+impl PoppedQueueBatch {
+    /// The topic under which the table of leases has this batch.
+    pub(crate) fn leased_topic<'a>(&'a self, job: &'a ValidatedPopRequest) -> &'a str {
+        self.lite_queue.as_deref().unwrap_or(job.topic.name())
+    }
+}
+
+/// The result of one look at the queues.
+#[derive(Debug)]
+pub(crate) enum PopAttemptOutcome {
+    Popped(Box<PopResult>),
+    Nothing,
+    /// Nothing that the consumer wants was found so far, but there are more messages.
+    More,
+    /// This queue must be read from disk.
+    Disk(PopQueueId),
+    /// The next messages have this many bytes, for which the memory budget has no room now.
+    Memory(usize),
+    Refused(RequestError),
+}
+
+/// Why a pop ends without messages.
+#[derive(Debug)]
+pub(crate) enum EmptyPopReason {
+    /// There were none until the deadline.
+    Nothing,
+    /// Too many pops are waiting.
+    TooMany,
+    Refused(RequestError),
+}
+
+/// Hands out messages, or waits for them until the deadline. Ends early if the consumer has gone.
+pub(crate) async fn pop(
+    broker: &Arc<BrokerState>,
+    job: &Arc<ValidatedPopRequest>,
+    deadline: Instant,
+    is_there: impl Fn() -> bool,
+) -> Result<PopResult, EmptyPopReason> {
+    let mut is_last = false;
+    let _ready_list = (job.lite.as_ref()).map(|lite| ReadyListGuard(broker, lite.key(job)));
+    let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
+    quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
+    let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+    let (mut granted, mut quota_slots) = (None, None);
+    loop {
+        if !broker.node.is_master() {
+            return Err(EmptyPopReason::Nothing);
+        }
+        let known = tokio::time::timeout_at(search_until.into(), broker.leases.wait_loaded()).await;
+        if known.is_err() || !is_there() {
+            return Err(EmptyPopReason::Nothing);
+        }
+        let found = {
+            let mut memory = granted.take();
+            match attempt_in_memory(broker, job, &mut memory) {
+                PopAttemptOutcome::Disk(queue) => on_disk(broker, job, queue, memory).await,
+                found => found,
+            }
+        };
+        match found {
+            PopAttemptOutcome::Popped(popped) => return Ok(*popped),
+            PopAttemptOutcome::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
+            PopAttemptOutcome::Nothing if is_last => return Err(EmptyPopReason::Nothing),
+            PopAttemptOutcome::Nothing => {}
+            PopAttemptOutcome::Memory(bytes) => {
+                let room = broker.node.memory.responses.reserve(bytes);
+                let room = tokio::time::timeout_at(search_until.into(), room).await;
+                granted = Some(room.map_err(|_| EmptyPopReason::Nothing)?);
+                continue;
+            }
+            PopAttemptOutcome::More | PopAttemptOutcome::Disk(_)
+                if Instant::now() >= search_until =>
+            {
+                return Err(EmptyPopReason::Nothing);
+            }
+            PopAttemptOutcome::More | PopAttemptOutcome::Disk(_) => {
+                tokio::task::yield_now().await;
+                continue;
+            }
+        }
+        if quota_slots.is_none() {
+            quota_slots = Some(quotas::admit_waiting_pop(job.quotas())?);
+        }
+        // After the deadline there is one more attempt, because a message may have arrived at the
+        // same moment.
+        let woken = tokio::time::timeout_at(deadline.into(), waiting.woken()).await;
+        if !is_there() {
+            // The unused wake-up goes to the next pop.
+            return Err(EmptyPopReason::Nothing);
+        }
+        is_last = woken.is_err();
+        waiting.consume_wakeup();
+        waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+    }
+}
+
+fn register<'a>(
+    broker: &'a BrokerState,
+    job: &ValidatedPopRequest,
+) -> Option<SuspendedPopGuard<'a>> {
+    broker.held.register_pop(SuspendedPopCriteria {
+        group: job.group.clone(),
+        topic: match &job.lite {
+            Some(lite) => lite.key(job).waiting_name(lite.is_wildcard).into(),
+            None => job.topic.name().into(),
+        },
+        queue_id: job.queue_id,
+        filter: job.filter.clone(),
+        connection: job.connection,
+    })
+}
+
+async fn on_disk(
+    broker: &Arc<BrokerState>,
+    job: &Arc<ValidatedPopRequest>,
+    queue: PopQueueId,
+    mut memory: Option<MemoryReservation>,
+) -> PopAttemptOutcome {
+    let (found, result) = oneshot::channel();
+    let (state, popping) = (Arc::clone(broker), Arc::clone(job));
+    let taken = broker.pools.cold_reads.run(move || {
+        let attempt = attempt_with_disk(&state, &popping, queue, &mut memory);
+        if let Err(PopAttemptOutcome::Popped(popped)) = found.send(attempt) {
+            release_undelivered(&state, &popping, &popped);
+        }
+    });
+    if taken {
+        result.await.unwrap_or(PopAttemptOutcome::Nothing)
+    } else {
+        PopAttemptOutcome::Refused(busy())
+    }
+}
+
+/// Frees messages soon, because their consumer has gone.
+pub(crate) fn release_undelivered(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    popped: &PopResult,
+) {
+    let mut writer = PopLeaseRecordWriter::default();
+    let after = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
+    for part in &popped.parts {
+        for offset in &part.offsets {
+            let claim = leases::LeasedMessageRef {
+                group: &job.group,
+                topic: part.leased_topic(job),
+                queue: part.queue,
+                batch: part.batch,
+                offset: *offset,
+            };
+            leases::extend(broker, &claim, InvisibleTime::counted(after), &mut writer);
+        }
+    }
+    if let Err(error) = leases::store(broker, &mut writer) {
+        tracing::debug!(%error, "messages of a consumer that has gone stay on lease");
+    }
+    broker.store.drive();
+}
+
+/// Looks for messages in memory and hands them out.
+pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> PopAttemptOutcome {
+    if !quotas::may_pop(broker, job.quotas()) {
+        return PopAttemptOutcome::More;
+    }
+    attempt_in_memory(broker, job, &mut None)
+}
+
+/// `memory`: what was granted for the messages so far. A result with messages takes it along.
+fn attempt_in_memory(
+    broker: &Arc<BrokerState>,
+    job: &ValidatedPopRequest,
+    memory: &mut Option<MemoryReservation>,
+) -> PopAttemptOutcome {
+    if !broker.leases.is_loaded() || broker.leases.is_full() {
+        return PopAttemptOutcome::Nothing;
+    }
+    let lease_topic = broker.metadata.topics.get(LEASE_TOPIC);
+    let Some(lease_topic) = lease_topic.filter(|_| !broker.state_log.has_unlogged_metadata())
+    else {
+        // It is created there, and a new group is logged before its leases.
+        let id = job.queue_id.unwrap_or(0);
+        let source = PopTopicKind::Topic;
+        return PopAttemptOutcome::Disk(PopQueueId { source, id });
+    };
+    if let Some(consumer) = &job.lite {
+        return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
+    }
+    let consumption = broker.leases.open(&job.group, job.topic.name());
+    let Some(mut book) = consumption.lock() else {
+        return PopAttemptOutcome::Nothing;
+    };
+    book.asked = Some(broker.node.clock.monotonic());
+    let mut hand = PopCollector::new(broker, job, memory);
+    // Each decision has its own bits, so that none follows from another.
+    let random = broker.leases.next_random();
+    let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
+    let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, for_priority);
+    let retries_first = !highest_first && for_retries.is_multiple_of(RETRIES_FIRST);
+    'sources: for (source, topic) in sources(broker, job, retries_first) {
+        let queues = topic.config.read_queue_nums.max(0);
+        let only = job.queue_id.filter(|_| source == PopTopicKind::Topic);
+        let first = only.unwrap_or(for_queue.into());
+        for at in 0..only.map_or(queues, |_| 1.min(queues)) {
+            if hand.is_full() {
+                break 'sources;
+            }
+            let id = if highest_first && source == PopTopicKind::Topic {
+                if broker.node.config().priority_order_asc {
+                    queues - 1 - at
+                } else {
+                    at
+                }
+            } else {
+                (first + at) % queues
+            };
+            let queue_id = PopQueueId { source, id };
+            if book.being_read.contains(&queue_id) {
+                book.missed = true;
+                continue;
+            }
+            let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
+                continue;
+            };
+            if !hand.read(&mut book, queue_id, &topic, queue) {
+                if hand.parts.is_empty() {
+                    return PopAttemptOutcome::Disk(queue_id);
+                }
+                break 'sources;
+            }
+        }
+    }
+    hand.finish(&consumption, &mut book, &lease_topic)
+}
+
+/// Whether this pop begins with the highest queue, which has the messages with the highest
+/// priority. `priority.factor` of the group is the share of such pops in percent.
+fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, random: u16) -> bool {
+    const ALWAYS: u32 = 100;
+    let attributes = &job.topic.config.attributes;
+    if attributes.get("message.type").map(String::as_str) != Some("PRIORITY") {
+        return false;
+    }
+    let group = broker.metadata.groups.find(&job.group);
+    let factor = group.and_then(|group| group.attributes.get("priority.factor")?.parse().ok());
+    u32::from(random) % ALWAYS < factor.unwrap_or(ALWAYS)
+}
+
+/// The topics from which the group pops: this one, and the retry topics for it that exist.
+fn sources(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    retries_first: bool,
+) -> SmallVec<[(PopTopicKind, Arc<Topic>); 3]> {
+    let topics = broker.metadata.topics.table();
+    let mut found = SmallVec::new();
+    // The topic may have been deleted or created again while the pop was waiting.
+    let Some(topic) = topics.get(job.topic.name()) else {
+        return found;
+    };
+    found.push((PopTopicKind::Topic, Arc::clone(topic)));
+    for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
+        if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name()))
+            && broker
+                .metadata
+                .owns_pop_retry_topic(topic.name(), &job.group)
+        {
+            found.push((source, Arc::clone(topic)));
+        }
+    }
+    if retries_first {
+        found.rotate_left(1);
+    }
+    found
+}
+
+/// Removes the mark that a queue is being read, also after a panic.
+struct PopQueueReadGuard<'a> {
+    broker: &'a BrokerState,
+    consumption: &'a GroupTopicPopLeases,
+    queue: PopQueueId,
+}
+
+impl Drop for PopQueueReadGuard<'_> {
+    fn drop(&mut self) {
+        let Some(mut book) = self.consumption.lock() else {
+            return;
+        };
+        book.being_read.remove(&self.queue);
+        if std::mem::take(&mut book.missed) {
+            drop(book);
+            let GroupTopicPopLeases { topic, group, .. } = self.consumption;
+            self.broker.held.wake_pop(topic, group);
+        }
+    }
+}
+
+/// Looks for messages in one queue, also on disk, and hands them out. It never returns
+/// [`PopAttemptOutcome::Nothing`] for a queue without messages, because there are other queues.
+/// Blocks.
+fn attempt_with_disk(
+    broker: &Arc<BrokerState>,
+    job: &ValidatedPopRequest,
+    queue_id: PopQueueId,
+    memory: &mut Option<MemoryReservation>,
+) -> PopAttemptOutcome {
+    let log = &broker.state_log;
+    let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none() || log.has_unlogged_metadata();
+    let logged = if is_new { log.flush_metadata() } else { Ok(0) };
+    let lease_topic = match logged.and_then(|_| own_topic(broker, LEASE_TOPIC)) {
+        Ok(_) if is_new => return PopAttemptOutcome::More,
+        Ok(topic) => topic,
+        Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
+    };
+    if let Some(consumer) = &job.lite {
+        if !broker.leases.is_loaded() {
+            return PopAttemptOutcome::More;
+        }
+        return lite::attempt(broker, (job, consumer), &lease_topic, memory, true);
+    }
+    let name = queue_id.source.topic(&job.group, job.topic.name());
+    let Some(topic) = broker.metadata.topics.get(&name) else {
+        return PopAttemptOutcome::Nothing;
+    };
+    let Some(Ok(queue)) = topic.queue(&broker.store, queue_id.id) else {
+        return PopAttemptOutcome::Nothing;
+    };
+    let offsets = &broker.metadata.offsets;
+    let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
+    let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
+    let consumption = broker.leases.open(&job.group, job.topic.name());
+    let mut hand = PopCollector::new(broker, job, memory);
+    let max_retries = broker
+        .metadata
+        .groups
+        .find(&job.group)
+        .map_or(i32::MAX, |group| group.retry_max_times);
+    let (from, decision) = {
+        let Some(mut book) = consumption.lock() else {
+            return PopAttemptOutcome::Nothing;
+        };
+        // A deletion takes this lock after it has changed the table, and removes offsets
+        // afterwards.
+        if !broker
+            .metadata
+            .topics
+            .get(&name)
+            .is_some_and(|current| Arc::ptr_eq(&current, &topic))
+        {
+            return PopAttemptOutcome::More;
+        }
+        if let Some(first) = first
+            && offsets.query(&job.group, &name, queue_id.id).is_none()
+        {
+            offsets.commit(&job.group, &name, queue_id.id, first);
+        }
+        let Some(leases) = hand.position(&mut book, queue_id, &topic, queue) else {
+            return PopAttemptOutcome::More;
+        };
+        let from = leases.next();
+        let decision = hand.decide(leases);
+        if matches!(decision, OrderedPopDecision::Again(_)) {
+            let exhausted: Vec<_> = leases
+                .exhausted(hand.pop_time, max_retries)
+                .map(|(batch, offsets)| (queue_id, batch, offsets))
+                .collect();
+            if !exhausted.is_empty() {
+                drop(book);
+                return bury(broker, &consumption, max_retries, &exhausted);
+            }
+        }
+        if decision == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
+            return PopAttemptOutcome::More;
+        }
+        (from, decision)
+    };
+    let being_read = PopQueueReadGuard {
+        broker,
+        consumption: &consumption,
+        queue: queue_id,
+    };
+    let (mut again, mut next, mut result) = (Vec::new(), from, None);
+    if let OrderedPopDecision::Again(messages) = &decision {
+        again = hand.read_again(&name, queue_id.id, messages);
+        // Later messages must not pass one that is open and does not fit into this batch.
+        if messages.len() < job.max_count.min(MAX_BATCH) {
+            next = hand.fill(&name, queue_id, from, &mut again);
+        }
+    } else {
+        let mut records = BytesMut::new();
+        let needed = pull::bytes_to_reserve(broker, &hand.request(&name, queue_id, from));
+        if let Some(bytes) = needed.filter(|bytes| !hand.reserve(*bytes)) {
+            return PopAttemptOutcome::Memory(bytes);
+        }
+        let request = hand.request(&name, queue_id, from);
+        result = Some(broker.store.get_message_cold(&request, &mut records));
+        hand.records = records;
+    }
+    if !hand.reserve(hand.records.len()) {
+        return PopAttemptOutcome::Memory(hand.records.len());
+    }
+    let Some(mut book) = consumption.lock() else {
+        return PopAttemptOutcome::Nothing;
+    };
+    let is_same =
+        |leases: &&mut QueuePopLeases| leases.next() == from && hand.decide(leases) == decision;
+    let Some(leases) = book.queues.get_mut(&queue_id).filter(is_same) else {
+        // The offset was reset meanwhile, or a message was acknowledged.
+        drop(book);
+        return PopAttemptOutcome::More;
+    };
+    match result {
+        Some(result) if result.status == GetMessageStatus::ServiceNotAvailable => {
+            drop(book);
+            return PopAttemptOutcome::Nothing;
+        }
+        Some(result) => hand.take(&mut book, queue_id, queue, &result, 0),
+        None => {
+            if let OrderedPopDecision::Again(messages) = &decision {
+                let is_gone = |offset: &i64| !again.iter().any(|(found, _)| found == offset);
+                let offsets = messages
+                    .iter()
+                    .take(job.max_count)
+                    .map(|(offset, _)| *offset);
+                offsets
+                    .filter(is_gone)
+                    .for_each(|offset| leases.lose(offset));
+            }
+            hand.rest += (queue.max_offset() - next).max(0);
+            hand.take_again(&mut book, queue_id, &again, next);
+        }
+    }
+    let attempt = hand.finish(&consumption, &mut book, &lease_topic);
+    drop(book);
+    drop(being_read);
+    match attempt {
+        PopAttemptOutcome::Nothing => PopAttemptOutcome::More,
+        attempt => attempt,
+    }
+}
+
+/// Moves messages of an ordered queue to the dead-letter topic, after their last attempt. Blocks.
+fn bury(
+    broker: &BrokerState,
+    consumption: &GroupTopicPopLeases,
+    max_retries: i32,
+    exhausted: &[(PopQueueId, PopBatchId, Vec<i64>)],
+) -> PopAttemptOutcome {
+    let dead_letters = PopRedelivery {
+        broker,
+        consumption,
+        retries_in_place: max_retries,
+    };
+    let moved = dead_letters.run(exhausted);
+    broker.leases.wake_reviver();
+    moved.map_or_else(
+        |error| PopAttemptOutcome::Refused(leases::refusal(&error)),
+        |()| PopAttemptOutcome::More,
+    )
+}
+
+/// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read
+/// from disk.
+fn first_offset(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    id: PopQueueId,
+    queue: &ConsumeQueue,
+) -> i64 {
+    let (min, max) = (queue.min_offset(), queue.max_offset());
+    if min >= max || id.source != PopTopicKind::Topic || !job.from_last {
+        return min.min(max);
+    }
+    // If the queue is young, the consumer was probably started before its first message.
+    if min <= 0 && broker.is_in_memory(queue.topic(), id.id, 0) == Some(true) {
+        0
+    } else {
+        // The last message may have arrived after the consumer's start.
+        max - 1
+    }
+}
+
+/// What was found for one pop so far.
+struct PopCollector<'a> {
+    broker: &'a BrokerState,
+    job: &'a ValidatedPopRequest,
+    pop_time: i64,
+    records: BytesMut,
+    max_bytes: usize,
+    memory: &'a mut Option<MemoryReservation>,
+    /// The bytes for which the budget had no room.
+    denied: Option<usize>,
+    parts: SmallVec<[PoppedQueueBatch; 4]>,
+    changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
+    writer: PopLeaseRecordWriter,
+    count: usize,
+    rest: i64,
+    /// A queue has messages that were not looked at.
+    has_more: bool,
+}
+
+impl<'a> PopCollector<'a> {
+    fn new(
+        broker: &'a BrokerState,
+        job: &'a ValidatedPopRequest,
+        memory: &'a mut Option<MemoryReservation>,
+    ) -> Self {
+        let is_under_pressure = broker.node.memory.responses.is_under_pressure();
+        Self {
+            broker,
+            job,
+            pop_time: broker.node.clock.now_ms(),
+            records: BytesMut::new(),
+            max_bytes: if is_under_pressure {
+                SMALL_BYTES
+            } else {
+                MAX_BYTES
+            },
+            memory,
+            denied: None,
+            parts: SmallVec::new(),
+            changes: SmallVec::new(),
+            writer: PopLeaseRecordWriter::default(),
+            count: 0,
+            rest: 0,
+            has_more: false,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.count >= self.job.max_count.min(MAX_BATCH)
+            || self.records.len() >= self.max_bytes
+            || self.denied.is_some()
+    }
+
+    /// Counts so many bytes of records in the memory budget. Returns false if it has no room.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let pool = &self.broker.node.memory.responses;
+        bytes <= SMALL_BYTES
+            || self
+                .memory
+                .get_or_insert_with(|| pool.charge(0))
+                .try_grow_to(bytes)
+    }
+
+    fn until(&self) -> i64 {
+        self.pop_time.saturating_add(self.job.invisible_ms)
+    }
+
+    fn decide(&self, leases: &QueuePopLeases) -> OrderedPopDecision {
+        match &self.job.attempt {
+            Some(attempt) => leases.next_ordered(attempt, self.pop_time),
+            None => OrderedPopDecision::Next(leases.next()),
+        }
+    }
+
+    fn request<'r>(&'r self, name: &'r str, id: PopQueueId, offset: i64) -> GetMessageRequest<'r> {
+        let rest = self.job.max_count.min(MAX_BATCH) - self.count;
+        GetMessageRequest {
+            topic: name,
+            queue_id: id.id,
+            offset,
+            max_count: u32::try_from(rest).unwrap_or(0),
+            max_bytes: self.max_bytes.saturating_sub(self.records.len()),
+            // As in upstream, retries are filtered by tags but not by SQL92.
+            filter: match &self.job.filter {
+                SubscriptionFilter::Sql(_) if id.source != PopTopicKind::Topic => {
+                    store::MessageFilter::All
+                }
+                filter => filter.as_filter(),
+            },
+        }
+    }
+
+    /// The leases of a queue, after a reset and after commits of other consumers. Returns `None` if
+    /// the group has never read from the queue and the disk is needed to decide where it begins.
+    fn position<'b>(
+        &mut self,
+        book: &'b mut PopLeaseQueues,
+        id: PopQueueId,
+        topic: &Topic,
+        queue: &ConsumeQueue,
+    ) -> Option<&'b mut QueuePopLeases> {
+        let offsets = &self.broker.metadata.offsets;
+        let group = &*self.job.group;
+        let (reset, mut committed) = offsets.position(group, topic.name(), id.id);
+        if let Some(next) = reset {
+            let leases = book.queues.entry(id).or_default();
+            leases::restart(
+                self.broker,
+                group,
+                self.job.topic.name(),
+                (id, leases),
+                next,
+            );
+        }
+        let needs_disk =
+            self.job.from_last && id.source == PopTopicKind::Topic && queue.max_offset() > 0;
+        if committed.is_none() && !needs_disk {
+            let first = first_offset(self.broker, self.job, id, queue);
+            offsets.commit(group, topic.name(), id.id, first);
+            committed = Some(first);
+        }
+        let committed = committed?;
+        let leases = book
+            .queues
+            .entry(id)
+            .or_insert_with(|| QueuePopLeases::new(committed));
+        if committed > leases.committable_offset() {
+            leases.skip_to(committed);
+        }
+        if self.job.attempt.is_none() && leases.is_ordered() {
+            leases.forget_order();
+            self.broker.leases.wake_reviver();
+        }
+        Some(leases)
+    }
+
+    /// Reads the next messages of a queue from memory. Returns false if they are on disk.
+    fn read(
+        &mut self,
+        book: &mut PopLeaseQueues,
+        id: PopQueueId,
+        topic: &Topic,
+        queue: &Arc<ConsumeQueue>,
+    ) -> bool {
+        let Some(leases) = self.position(book, id, topic, queue) else {
+            return false;
+        };
+        let from = leases.next();
+        match self.decide(leases) {
+            OrderedPopDecision::Next(_) => {}
+            OrderedPopDecision::Taken => return true,
+            OrderedPopDecision::Again(_) => return false,
+        }
+        if from == queue.max_offset() {
+            return true;
+        }
+        let start = self.records.len();
+        let mut records = std::mem::take(&mut self.records);
+        let outcome = {
+            let mut request = self.request(topic.name(), id, from);
+            request.max_bytes = self.max_bytes.saturating_sub(start);
+            self.broker.store.get_message(&request, &mut records)
+        };
+        self.records = records;
+        match outcome {
+            GetMessageOutcome::Cold => {
+                self.records.truncate(start);
+                false
+            }
+            GetMessageOutcome::Done(_) if !self.reserve(self.records.len()) => {
+                (self.denied, self.has_more) = (Some(self.records.len()), true);
+                self.records.truncate(start);
+                true
+            }
+            GetMessageOutcome::Done(result) => {
+                self.take(book, id, queue, &result, start);
+                true
+            }
+        }
+    }
+
+    /// Reads messages that were handed out before. Those that the log no longer has are left out.
+    fn read_again(
+        &mut self,
+        name: &str,
+        queue_id: i32,
+        messages: &[(i64, u16)],
+    ) -> Vec<(i64, u16)> {
+        let mut found = Vec::with_capacity(messages.len());
+        for (offset, repeats) in messages.iter().take(self.job.max_count) {
+            if let Some(record) = leases::record_at(self.broker, name, queue_id, *offset) {
+                self.records.extend_from_slice(&record);
+                found.push((*offset, *repeats));
+            }
+        }
+        found
+    }
+
+    /// Adds messages from the offset `from` on to a batch that is handed out again, as far as there
+    /// is room. Returns the offset behind the last one that was looked at. Blocks.
+    fn fill(&mut self, name: &str, id: PopQueueId, from: i64, batch: &mut Vec<(i64, u16)>) -> i64 {
+        let needed = pull::bytes_to_reserve(self.broker, &self.request(name, id, from));
+        if self.is_full() || !self.reserve(self.records.len() + needed.unwrap_or(0)) {
+            return from;
+        }
+        let mut request = self.request(name, id, from);
+        request.max_count -= u32::try_from(batch.len()).unwrap_or(0);
+        let mut later = BytesMut::new();
+        let result = self.broker.store.get_message_cold(&request, &mut later);
+        if result.status != GetMessageStatus::Found {
+            return from;
+        }
+        batch.extend(
+            records(&later)
+                .map_while(Result::ok)
+                .map(|record| (record.queue_offset, 0)),
+        );
+        self.records.extend_from_slice(&later);
+        result.next_begin_offset
+    }
+
+    /// Prepares the leases for what was read from a queue. The records begin at `start`.
+    fn take(
+        &mut self,
+        book: &mut PopLeaseQueues,
+        id: PopQueueId,
+        queue: &ConsumeQueue,
+        result: &GetMessageResult,
+        start: usize,
+    ) {
+        let next = match result.status {
+            GetMessageStatus::Found
+            | GetMessageStatus::NoMatchedMessage
+            | GetMessageStatus::MessageWasRemoving
+            | GetMessageStatus::OffsetFoundNull
+            | GetMessageStatus::OffsetTooSmall => result.next_begin_offset,
+            _ => return,
+        };
+        let found = records(&self.records[start..]).map_while(Result::ok);
+        let offsets: Vec<i64> = found.map(|record| record.queue_offset).collect();
+        let order = self
+            .job
+            .attempt
+            .as_ref()
+            .map(|attempt| OrderedPopBatchInfo {
+                attempt: attempt.clone(),
+                repeats: Box::default(),
+            });
+        let rest = (queue.max_offset() - next).max(0);
+        self.rest += rest;
+        let Some(leases) = book.queues.get_mut(&id) else {
+            return;
+        };
+        if offsets.is_empty() {
+            leases.advance(next);
+            self.has_more |= rest > 0;
+            leases::commit(
+                self.broker,
+                &self.job.group,
+                self.job.topic.name(),
+                id,
+                leases,
+            );
+            return;
+        }
+        let times = (self.pop_time, self.until());
+        let change = leases.lease(&offsets, next, times, order);
+        self.add(id, change, offsets, Box::default(), start);
+    }
+
+    fn take_again(
+        &mut self,
+        book: &mut PopLeaseQueues,
+        id: PopQueueId,
+        messages: &[(i64, u16)],
+        next: i64,
+    ) {
+        let Some(leases) = book.queues.get(&id) else {
+            return;
+        };
+        let offsets: Vec<i64> = messages.iter().map(|(offset, _)| *offset).collect();
+        let repeats: Box<[u16]> = messages.iter().map(|(_, repeats)| *repeats).collect();
+        let order = OrderedPopBatchInfo {
+            attempt: self.job.attempt.clone().unwrap_or_default(),
+            repeats: repeats.clone(),
+        };
+        let times = (self.pop_time, self.until());
+        let change = leases.lease(&offsets, next, times, Some(order));
+        self.add(id, change, offsets, repeats, 0);
+    }
+
+    fn add(
+        &mut self,
+        queue: PopQueueId,
+        change: Option<PopLeaseChange>,
+        offsets: Vec<i64>,
+        repeats: Box<[u16]>,
+        start: usize,
+    ) {
+        let Some(change) = change else {
+            self.records.truncate(start);
+            return;
+        };
+        let (group, topic) = (&*self.job.group, self.job.topic.name());
+        self.writer.push(group, topic, queue, &change);
+        self.count += offsets.len();
+        if let PopLeaseChange::Leased { id, .. } = &change {
+            self.parts.push(PoppedQueueBatch {
+                lite_queue: None,
+                queue,
+                batch: *id,
+                offsets,
+                repeats,
+                records: start..self.records.len(),
+            });
+        }
+        self.changes.push((queue, change));
+    }
+
+    /// Adds the messages to statistics and quotas.
+    fn count_delivery(&self) {
+        let (node, job) = (&self.broker.node, self.job);
+        let (count, bytes) = (self.count as u64, self.records.len() as u64);
+        let of_group = job.topic.group_stats(&node.stats, &job.group);
+        node.stats.get(&of_group, count, bytes);
+        job.quotas()
+            .charge_poll((count, bytes), || node.clock.monotonic());
+    }
+
+    /// Stores the leases, and then they count.
+    fn finish(
+        mut self,
+        consumption: &GroupTopicPopLeases,
+        book: &mut PopLeaseQueues,
+        topic: &Topic,
+    ) -> PopAttemptOutcome {
+        let broker = self.broker;
+        let era = broker.acks.epoch();
+        let mut end = 0;
+        if !self.writer.is_empty() {
+            match append_leases(broker, topic, self.writer.body()) {
+                Ok(appended) => end = appended.end,
+                Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
+            }
+        }
+        if self.parts.is_empty() {
+            return if let Some(bytes) = self.denied {
+                PopAttemptOutcome::Memory(bytes)
+            } else if self.has_more {
+                PopAttemptOutcome::More
+            } else {
+                PopAttemptOutcome::Nothing
+            };
+        }
+        let offsets = &broker.metadata.offsets;
+        let GroupTopicPopLeases { group, topic, .. } = consumption;
+        for (id, change) in self.changes.drain(..) {
+            if let Some(leases) = book.queues.get_mut(&id) {
+                leases.apply(&change);
+                let stored = id.source.topic(group, topic);
+                offsets.commit_pull_offset(group, &stored, id.id, leases.next());
+            }
+        }
+        broker.leases.schedule_expiry(self.until());
+        self.count_delivery();
+        // Several ordered queues can become free at once, with one wake-up for all of them.
+        let may_leave_queues = self.job.attempt.is_some() && self.job.queue_id.is_none();
+        if self.rest > 0 || self.has_more || may_leave_queues {
+            broker.held.wake_pop(topic, group);
+        }
+        PopAttemptOutcome::Popped(Box::new(PopResult {
+            pop_time: self.pop_time,
+            rest: self.rest,
+            parts: self.parts,
+            records: self.records,
+            memory: self.memory.take(),
+            target: DurabilityTarget {
+                level: SendAckLevel::Confirmed,
+                end,
+                era,
+            },
+        }))
+    }
+}
+
+/// Appends a list of changes. The caller must write the log.
+fn append_leases(
+    broker: &BrokerState,
+    topic: &Topic,
+    body: &[u8],
+) -> Result<AppendResult, PutError> {
+    let host = broker.node.store_host();
+    let message = PutMessage {
+        queue: queue_of(broker, topic, 0)?,
+        flag: 0,
+        sys_flag: 0,
+        born_timestamp: broker.node.clock.now_ms(),
+        born_host: host,
+        store_host: host,
+        reconsume_times: 0,
+        prepared_transaction_offset: 0,
+        body,
+        properties: b"",
+        tags_code: TagsCode::Hash(0),
+        unique_key: "",
+        keys: "",
+    };
+    append(&broker.store, DiskReservePriority::Essential, &[message])
+}
+
+/// Whether the group would find a message now. In an ordered queue, no other consumer may have
+/// messages.
+fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
+    let known = broker.leases.find(&job.group, job.topic.name());
+    let book = known.as_ref().and_then(|consumption| consumption.lock());
+    let now = broker.node.clock.now_ms();
+    sources(broker, job, false)
+        .into_iter()
+        .any(|(source, topic)| {
+            job.queue_id
+                .filter(|_| source == PopTopicKind::Topic)
+                .map_or(0..topic.config.read_queue_nums, |id| id..id + 1)
+                .any(|id| {
+                    let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
+                        return false;
+                    };
+                    let leases = book
+                        .as_ref()
+                        .and_then(|b| b.queues.get(&PopQueueId { source, id }));
+                    let next = match (leases, &job.attempt) {
+                        (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
+                            OrderedPopDecision::Next(next) => next,
+                            OrderedPopDecision::Again(_) => return true,
+                            OrderedPopDecision::Taken => return false,
+                        },
+                        (Some(leases), None) => leases.next(),
+                        (None, _) => {
+                            let offsets = &broker.metadata.offsets;
+                            let committed = offsets.query(&job.group, topic.name(), id);
+                            committed.unwrap_or_else(|| queue.min_offset())
+                        }
+                    };
+                    next < queue.max_offset()
+                        && (source != PopTopicKind::Topic || may_match(broker, job, queue, next))
+                })
+        })
+}
+
+/// Whether the filter may take a message from this offset on. Only memory is read, so the answer is
+/// yes if the messages are many or old.
+fn may_match(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    queue: &ConsumeQueue,
+    offset: i64,
+) -> bool {
+    if matches!(job.filter, SubscriptionFilter::All) {
+        return true;
+    }
+    let request = GetMessageRequest {
+        topic: queue.topic(),
+        queue_id: queue.queue_id(),
+        offset,
+        max_count: 1,
+        max_bytes: usize::MAX,
+        filter: job.filter.as_filter(),
+    };
+    !matches!(
+        broker.store.get_message(&request, &mut BytesMut::new()),
+        GetMessageOutcome::Done(read) if read.status == GetMessageStatus::NoMatchedMessage
+            && read.next_begin_offset >= read.max_offset
+    )
+}
+
+/// Waits until the group would find a message. Returns whether it would, and whether too many
+/// consumers are waiting.
+pub(crate) async fn wait_for_message(
+    broker: &Arc<BrokerState>,
+    job: &ValidatedPopRequest,
+    wait: Duration,
+) -> (bool, bool) {
+    let deadline = tokio::time::Instant::now() + wait;
+    loop {
+        let Some(waiting) = register(broker, job) else {
+            return (false, true);
+        };
+        if has_message(broker, job) {
+            return (true, false);
+        }
+        let Ok(_slots) = job.quotas().admit_waiting_poll() else {
+            return (false, true);
+        };
+        let woken = tokio::time::timeout_at(deadline, waiting.woken()).await;
+        if woken.is_err() {
+            return (has_message(broker, job), false);
+        }
+        // The wake-up is passed on when `waiting` is dropped, because this request takes no
+        // message.
+    }
+}
+
+/// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones.
+/// Blocks.
+pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
+    let known = broker.leases.find(&job.group, job.topic.name());
+    let memory = &mut None;
+    let mut hand = PopCollector::new(broker, job, memory);
+    let name = job.topic.name();
+    let queues = match job.queue_id {
+        Some(id) => id..id + 1,
+        None => 0..job.topic.config.read_queue_nums,
+    };
+    for id in queues {
+        let Some(Ok(queue)) = job.topic.queue(&broker.store, id) else {
+            continue;
+        };
+        let queue_id = PopQueueId {
+            source: PopTopicKind::Topic,
+            id,
+        };
+        let book = known.as_ref().and_then(|consumption| consumption.lock());
+        let next = book.and_then(|book| book.queues.get(&queue_id).map(QueuePopLeases::next));
+        let committed = || broker.metadata.offsets.query(&job.group, name, id);
+        let next = next.or_else(committed).unwrap_or(0).max(queue.min_offset());
+        let mut after = next;
+        if !hand.is_full() {
+            let mut records = std::mem::take(&mut hand.records);
+            let request = hand.request(name, queue_id, next);
+            let result = broker.store.get_message_cold(&request, &mut records);
+            hand.records = records;
+            hand.count += result.count as usize;
+            after += i64::from(result.count);
+        }
+        hand.rest += (queue.max_offset() - after).max(0);
+    }
+    (hand.records, hand.rest)
+}

@@ -1,0 +1,290 @@
+//! Checks the requests of consumers that pop, in the same order as upstream `PopMessageProcessor`.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+use broker_core::filter::SubscriptionFilter;
+use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic, perm};
+use broker_core::pop::PopTopicKind;
+use broker_core::pop::handle::{ORDERED, ReceiptHandle};
+use broker_core::pop::queue::MAX_BATCH;
+use broker_core::quota::ConnectionQuotaSlots;
+use config::broker::BrokerConfig;
+use memory::PollReservation;
+use protocol::body::SubscriptionGroupConfig;
+use protocol::lite::{self, LiteGroupAttributes};
+use protocol::quota::QuotaKind;
+use protocol::response_code;
+
+use super::{LiteConsumer, PoppedQueueBatch, ValidatedPopRequest};
+use crate::authorization::{AccessControlled, AclResources, Authorized, consumed};
+use crate::pull::subscription;
+use crate::request_error::{RequestError, no_memory_for_poll};
+
+/// Longest id of a client of lite topics, which the state log repeats in each row.
+const MAX_LITE_CLIENT_ID_BYTES: usize = 512;
+/// Longest id of an attempt, which leases keep: the most that their records can store. Clients send
+/// a UUID.
+const MAX_ATTEMPT_ID_BYTES: usize = u8::MAX as usize;
+
+/// A request of a consumer group for the messages of a topic, or about their leases.
+pub(crate) struct ConsumeRequest<'a> {
+    /// The request's code.
+    pub(crate) code: i32,
+    pub(crate) group: Cow<'a, str>,
+    /// The original topic, also for messages of a retry topic.
+    pub(crate) topic: Cow<'a, str>,
+}
+
+impl<'a> ConsumeRequest<'a> {
+    pub(crate) fn new(
+        code: i32,
+        group: impl Into<Cow<'a, str>>,
+        topic: impl Into<Cow<'a, str>>,
+    ) -> Self {
+        Self {
+            code,
+            group: group.into(),
+            topic: topic.into(),
+        }
+    }
+}
+
+impl AccessControlled for ConsumeRequest<'_> {
+    fn code(&self) -> i32 {
+        self.code
+    }
+
+    fn resources(&self) -> AclResources<'_> {
+        consumed(&self.group, &self.topic)
+    }
+}
+
+/// What a consumer asks of a pop.
+pub(crate) struct PopOptions<'a> {
+    /// Negative for any queue.
+    pub(crate) queue_id: i32,
+    pub(crate) max_count: i32,
+    pub(crate) invisible_ms: i64,
+    /// Type and text of the filter. An empty text matches every message.
+    pub(crate) filter: (&'a str, &'a str),
+    /// Set for a pop from the lite topics of this client, which needs an `attempt`. It has no
+    /// filter.
+    pub(crate) lite_client: Option<&'a str>,
+    /// Those of the consumer's connection.
+    pub(crate) quota_slots: &'a ConnectionQuotaSlots,
+    /// The others are as in [`ValidatedPopRequest`].
+    pub(crate) from_last: bool,
+    pub(crate) attempt: Option<Box<str>>,
+    pub(crate) connection: u64,
+}
+
+pub(crate) fn validate(
+    broker: &Arc<BrokerState>,
+    config: &BrokerConfig,
+    request: &Authorized<ConsumeRequest<'_>>,
+    options: PopOptions<'_>,
+) -> Result<ValidatedPopRequest, RequestError> {
+    let mut job = job(broker, config, request, options.queue_id, options.attempt)?;
+    if let Some(client_id) = options.lite_client {
+        check_lite_client(&job, client_id)?;
+        let settings = broker.metadata.groups.find(&job.group);
+        job.lite = Some(LiteConsumer {
+            client_id: client_id.into(),
+            is_wildcard: lite_attributes(settings.as_deref(), request)?.is_wildcard,
+        });
+    } else {
+        set_filter(broker, config, &mut job, options.filter)?;
+    }
+    job.quotas().admit_connection(options.quota_slots)?;
+    let asked = usize::try_from(options.max_count).unwrap_or(0);
+    job.max_count = asked.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
+    job.invisible_ms = options.invisible_ms;
+    job.from_last = options.from_last;
+    job.connection = options.connection;
+    Ok(job)
+}
+
+/// See [`PopOptions::filter`].
+pub(crate) fn set_filter(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    job: &mut ValidatedPopRequest,
+    (kind, expression): (&str, &str),
+) -> Result<(), RequestError> {
+    if !expression.is_empty() {
+        job.filter =
+            subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
+        let memory = job.filter.reserve(&broker.node.memory);
+        job.filter_memory = memory.ok_or_else(no_memory_for_poll)?;
+    }
+    Ok(())
+}
+
+/// A pop of this group, after the checks that all requests of this kind have in common.
+pub(crate) fn job(
+    broker: &Arc<BrokerState>,
+    config: &BrokerConfig,
+    request: &Authorized<ConsumeRequest<'_>>,
+    queue_id: i32,
+    attempt: Option<Box<str>>,
+) -> Result<ValidatedPopRequest, RequestError> {
+    let (group, topic) = (&*request.group, &*request.topic);
+    on_master(broker)?;
+    let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
+    if !perm::is_readable(config.broker_permission) {
+        return Err(no_permission(format!(
+            "the broker[{}] pop message is forbidden",
+            broker.node.settings.advertised
+        )));
+    }
+    let known = topic_of(broker, topic)?;
+    if !perm::is_readable(known.config.perm) {
+        return Err(no_permission(format!(
+            "the topic[{topic}] peeking message is forbidden"
+        )));
+    }
+    if queue_id >= known.config.read_queue_nums {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "queueId[{queue_id}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{}]",
+                known.config.read_queue_nums
+            ),
+        ));
+    }
+    if store::is_light_queue(topic) {
+        return Err(no_permission(format!(
+            "{topic} is a light queue: consume it with pulls"
+        )));
+    }
+    let settings = broker
+        .metadata
+        .groups
+        .find_or_create(group, config.auto_create_subscription_group)
+        .ok_or_else(|| {
+            RequestError::new(
+                response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+                format!("subscription group [{group}] does not exist"),
+            )
+        })?;
+    if !settings.consume_enable {
+        return Err(no_permission(format!(
+            "subscription group no permission, {group}"
+        )));
+    }
+    let forbidden = subscription::READ_FORBIDDEN_BIT;
+    if broker.metadata.groups.is_forbidden(group, topic, forbidden) {
+        return Err(no_permission(format!(
+            "the consumer group[{group}] is forbidden for topic[{topic}]"
+        )));
+    }
+    if PopTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "the names {group} and {topic} are too long for a retry topic, which has both in its name and may have {MAX_RETRY_TOPIC_BYTES} characters: consume with pulls, or use shorter names"
+            ),
+        ));
+    }
+    if attempt
+        .as_ref()
+        .is_some_and(|id| id.len() > MAX_ATTEMPT_ID_BYTES)
+    {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!("the id of an attempt may have {MAX_ATTEMPT_ID_BYTES} bytes"),
+        ));
+    }
+    Ok(ValidatedPopRequest {
+        group: group.into(),
+        topic: known,
+        queue_id: (queue_id >= 0).then_some(queue_id),
+        max_count: MAX_BATCH,
+        invisible_ms: 0,
+        filter: SubscriptionFilter::All,
+        filter_memory: PollReservation::default(),
+        from_last: false,
+        attempt,
+        connection: 0,
+        user_quota: request.principal().quota().cloned(),
+        lite: None,
+    })
+}
+
+/// Checks that the topic of a pop has lite topics, and the id of the client that wants them.
+pub(super) fn check_lite_client(
+    job: &ValidatedPopRequest,
+    client_id: &str,
+) -> Result<(), RequestError> {
+    let remark = if !job.topic.is_lite {
+        let name = job.topic.name();
+        format!("the topic {name} has no lite topics: it needs the attribute message.type=LITE")
+    } else if !(1..=MAX_LITE_CLIENT_ID_BYTES).contains(&client_id.len()) {
+        format!("the id of a client must have 1 to {MAX_LITE_CLIENT_ID_BYTES} bytes")
+    } else {
+        return Ok(());
+    };
+    Err(RequestError::new(response_code::INVALID_PARAMETER, remark))
+}
+
+/// The attributes of the request's group, which must be bound to its topic.
+pub(super) fn lite_attributes<'a>(
+    settings: Option<&'a SubscriptionGroupConfig>,
+    ConsumeRequest { group, topic, .. }: &ConsumeRequest<'_>,
+) -> Result<LiteGroupAttributes<'a>, RequestError> {
+    let attributes = settings.and_then(|settings| LiteGroupAttributes::of(&settings.attributes));
+    let bound = attributes.filter(|attributes| attributes.parent == *topic);
+    bound.ok_or_else(|| {
+        RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "the group {group} cannot consume lite topics of {topic}: it needs the attribute {}={topic}",
+                lite::BIND_TOPIC
+            ),
+        )
+    })
+}
+
+pub(crate) fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
+    if broker.node.is_master() {
+        return Ok(());
+    }
+    let (code, remark) = broker.not_master();
+    Err(RequestError::not_master(code, remark))
+}
+
+pub(crate) fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
+    broker.metadata.topics.get(topic).ok_or_else(|| {
+        RequestError::new(
+            response_code::TOPIC_NOT_EXIST,
+            format!("topic[{topic}] not exist, apply first please!"),
+        )
+    })
+}
+
+pub(crate) fn revive_queue_id(job: &ValidatedPopRequest) -> i32 {
+    match job.attempt {
+        Some(_) => ORDERED,
+        None => 0,
+    }
+}
+
+/// The handle of a popped message.
+pub(crate) fn handle(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    part: &PoppedQueueBatch,
+    offset: i64,
+) -> ReceiptHandle {
+    ReceiptHandle {
+        batch: part.batch,
+        invisible_ms: job.invisible_ms,
+        revive_queue_id: revive_queue_id(job),
+        queue: part.queue,
+        broker_name: broker.node.name().into(),
+        offset,
+        lite_topic: None,
+    }
+}

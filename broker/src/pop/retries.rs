@@ -1,0 +1,269 @@
+//! Messages that a consumer did not handle: their properties in the retry topic, and their way from
+//! one retry topic to another when a group changes between pulls and pops.
+//!
+//! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a
+//! retry topic for each topic ([`PopTopicKind::Retry`]). A consumer that pulls reads only the
+//! first, one that pops only the second. Without this, a group that changes would leave messages
+//! behind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::Topic;
+use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopTopicKind};
+use bytes::Bytes;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
+use protocol::message::{
+    MessageIdBuffer, MessageRecordView, find_property, property, set_property,
+};
+use store::PutError;
+
+use super::leases::record_at;
+use crate::append::inner::{append_inner, copy_of, own_topic};
+use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
+
+/// A group that has not asked for messages of a topic with pops for this long does not pop them.
+const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Messages that are moved together.
+const MAX_BATCH_MESSAGES: usize = 64;
+/// Limit for the wait until moved messages are on disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Properties of a returned message. The original topic and message id stay, the rest is set again.
+pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Vec<u8> {
+    let mut properties = with_original_topic(record, record.topic);
+    if find_property(&properties, property::ORIGIN_MESSAGE_ID).is_none() {
+        let mut buffer = [0; size_of::<MessageIdBuffer>()];
+        set_property(
+            &mut properties,
+            property::ORIGIN_MESSAGE_ID,
+            record.message_id().format(&mut buffer).as_bytes(),
+        );
+    }
+    if delay == 0 {
+        // A dead letter must not enter the light queues of its message again.
+        remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
+    }
+    set_property(&mut properties, property::WAIT, b"false");
+    set_property(
+        &mut properties,
+        property::DELAY,
+        delay.to_string().as_bytes(),
+    );
+    properties
+}
+
+/// The properties of a record with its original topic. Only a retry or a dead letter may name
+/// another topic than its own.
+pub(super) fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> {
+    let mut properties = record.properties.to_vec();
+    let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
+        .iter()
+        .any(|prefix| record.topic.starts_with(prefix.as_bytes()));
+    if !was_returned || find_property(&properties, property::RETRY_TOPIC).is_none() {
+        set_property(&mut properties, property::RETRY_TOPIC, topic);
+    }
+    properties
+}
+
+/// The retry topics that hold only what this group has popped from this topic.
+pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -> Vec<String> {
+    let metadata = &broker.metadata;
+    let is_shared = |name: &str| {
+        let pulling = &name[RETRY_GROUP_TOPIC_PREFIX.len()..];
+        metadata.groups.find(pulling).is_some() || metadata.is_retry_topic_of_other(name, group)
+    };
+    [PopTopicKind::Retry, PopTopicKind::RetryV2]
+        .iter()
+        .map(|source| source.topic(group, topic).into_owned())
+        .filter(|name| metadata.topics.get(name).is_some() && !is_shared(name))
+        .collect()
+}
+
+/// The topic for a new retry of what a group has popped from `topic`. It is created if it is
+/// missing, which blocks, and belongs to the group from now on.
+pub(super) fn claim_pop_retry_topic(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+) -> Result<Arc<Topic>, PutError> {
+    let kind = if broker.node.config().enable_retry_topic_v2 {
+        PopTopicKind::RetryV2
+    } else {
+        broker.metadata.pop_retry_kind(group, topic)
+    };
+    let name = kind.topic(group, topic);
+    let retry_topic = own_topic(broker, &name)?;
+    let offsets = &broker.metadata.offsets;
+    if offsets.query(group, &name, 0).is_none() {
+        offsets.advance(group, &name, 0, broker.store.min_offset(&name, 0));
+    }
+    Ok(retry_topic)
+}
+
+/// Moves retries of groups that have changed between pulls and pops. `since` is when this broker
+/// became master.
+pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
+    let now = broker.node.clock.monotonic();
+    let pops = |consumption: &GroupTopicPopLeases| {
+        let asked = consumption.lock().and_then(|book| book.asked);
+        asked.is_some_and(|asked| now.saturating_sub(asked) < POP_IDLE_TIMEOUT)
+    };
+    for consumption in broker.leases.all().iter().filter(|one| pops(one)) {
+        migrate_to_pop(broker, consumption);
+    }
+    // Consumers that popped before this broker became master have to ask first.
+    if now.saturating_sub(since) < POP_IDLE_TIMEOUT {
+        return;
+    }
+    for (group, members) in broker.clients.consumers.all() {
+        let for_pulls = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+        if members.subscription(&for_pulls).is_none() {
+            continue;
+        }
+        for topic in members.subscriptions().into_keys() {
+            let is_popping = || {
+                broker
+                    .leases
+                    .find(&group, &topic)
+                    .is_some_and(|one| pops(&one))
+            };
+            if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || is_popping() {
+                continue;
+            }
+            for source in [PopTopicKind::Retry, PopTopicKind::RetryV2] {
+                let stored = source.topic(&group, &topic);
+                // Java's client of 5.x pulls from this topic itself if its broker assigns queues
+                // (400).
+                if members.subscription(&stored).is_none() {
+                    migrate_to_pull(broker, &group, &topic, source);
+                }
+            }
+        }
+    }
+}
+
+/// Moves what a group has left in its retry topic for pops to the one that it pulls from.
+fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: PopTopicKind) {
+    let stored = source.topic(group, topic);
+    let from = broker.metadata.topics.get(&stored);
+    let Some(from) = from.filter(|_| broker.metadata.owns_pop_retry_topic(&stored, group)) else {
+        return;
+    };
+    let id = PopQueueId { source, id: 0 };
+    let next = || {
+        let consumption = broker.leases.find(group, topic)?;
+        let book = consumption.lock()?;
+        book.queues.get(&id).map(|leases| leases.next())
+    };
+    let target = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+    let moved = move_all(broker, group, &from, 0, next(), |_| {
+        Ok((own_topic(broker, &target)?, topic.to_owned()))
+    });
+    if let Some(next) = moved
+        && let Some(consumption) = broker.leases.find(group, topic)
+        && let Some(mut book) = consumption.lock()
+        && let Some(leases) = book.queues.get_mut(&id)
+    {
+        leases.advance(next);
+    }
+}
+
+/// Moves what a group has left in the retry topic for pulls to those that it pops from.
+fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicPopLeases) {
+    let group = &*consumption.group;
+    let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+    let members = broker.clients.consumers.group(group);
+    if members.is_some_and(|members| members.subscription(&stored).is_some())
+        || broker.metadata.is_retry_topic_of_other(&stored, group)
+    {
+        return;
+    }
+    let Some(from) = broker.metadata.topics.get(&stored) else {
+        return;
+    };
+    for queue_id in 0..from.config.read_queue_nums {
+        move_all(broker, group, &from, queue_id, None, |record| {
+            let topic = record.property(property::RETRY_TOPIC);
+            let topic = topic
+                .and_then(|topic| std::str::from_utf8(topic).ok())
+                .unwrap_or(&consumption.topic);
+            Ok((
+                claim_pop_retry_topic(broker, group, topic)?,
+                topic.to_owned(),
+            ))
+        });
+    }
+}
+
+/// Moves all messages behind the group's offset, or behind `next`, and commits the new offset.
+/// `target` returns the topic to which a message goes, and its original topic. Returns the new
+/// offset if something was moved.
+fn move_all(
+    broker: &Arc<BrokerState>,
+    group: &str,
+    from: &Topic,
+    queue_id: i32,
+    next: Option<i64>,
+    target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
+) -> Option<i64> {
+    let (store, offsets) = (&broker.store, &broker.metadata.offsets);
+    let name = from.name();
+    let (min, max) = (
+        store.min_offset(name, queue_id),
+        store.max_offset(name, queue_id),
+    );
+    let committed = offsets.query(group, name, queue_id);
+    let first = next.or(committed).unwrap_or(min).max(min);
+    let mut at = first;
+    while at < max {
+        let end = max.min(at + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
+        let records: Vec<Bytes> = (at..end)
+            .filter_map(|offset| record_at(broker, name, queue_id, offset))
+            .collect();
+        if let Err(error) = copy(broker, &records, &target) {
+            tracing::warn!(group, topic = name, %error, "retries of a group that has changed between pulls and pops are moved later");
+            break;
+        }
+        at = end;
+        offsets.advance(group, name, queue_id, at);
+    }
+    if at > first {
+        tracing::info!(
+            group,
+            topic = name,
+            messages = at - first,
+            "moved retries, because the group has changed between pulls and pops"
+        );
+    }
+    (at > first).then_some(at)
+}
+
+/// Returns when the copies are on disk, so that the offset may be committed.
+fn copy(
+    broker: &Arc<BrokerState>,
+    records: &[Bytes],
+    target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
+) -> Result<(), PutError> {
+    let era = broker.acks.epoch();
+    let mut end = 0;
+    for bytes in records {
+        let Ok(record) = MessageRecordView::parse(bytes) else {
+            continue;
+        };
+        let (topic, original) = target(&record)?;
+        let properties = with_original_topic(&record, original.as_bytes());
+        let properties = String::from_utf8_lossy(&properties);
+        let message = copy_of(&record, &topic, &properties);
+        end = append_inner(broker, &[message])?.end;
+    }
+    broker.store.drive();
+    broker.store.request_flush();
+    let is_safe = broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
+    if is_safe {
+        Ok(())
+    } else {
+        Err(PutError::Busy("the log was not flushed in time"))
+    }
+}

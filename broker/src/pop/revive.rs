@@ -1,0 +1,666 @@
+//! The work of a master for popped messages. One thread restores the leases from the log, and
+//! copies messages whose lease has ended to the group's retry topic, or after too many attempts to
+//! its dead-letter topic (upstream `PopReviveService`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DueMessageDestination;
+use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
+use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
+use broker_core::pop::record::PopLeaseRecordWriter;
+use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader, PopQueueId};
+use bytes::Bytes;
+use protocol::body::SubscriptionGroupConfig;
+use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
+use protocol::lite;
+use protocol::message::{MessageRecordView, find_property, set_property};
+use store::PutError;
+
+use super::checkpoints;
+use super::leases::{self, InvisibleTime, record_at};
+use super::retries::{self, retry_properties, with_original_topic};
+use crate::append::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
+use crate::worker::ServiceThread;
+
+/// The consumer group whose offset says from where the leases must be read.
+const GROUP: &str = "CID_RMQ_SYS_LEASES";
+/// Interval of the periodic work: offsets, moved retries, summaries.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
+/// The clock may be set, so the thread looks at it again after this time.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// While copies are not on disk, the thread looks again after this many ms.
+const FLUSH_POLL_INTERVAL_MS: i64 = 100;
+/// Limit for the wait until the log is on disk; then the thread looks whether it must stop.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause after an error.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Messages and bytes that are copied together.
+const MAX_BATCH_MESSAGES: usize = 64;
+const MAX_BYTES: usize = 1 << 20;
+/// Number of records that are read together.
+const UNITS: usize = 1_024;
+/// After this many records, and more than four for each lease, all leases are stored again. So a
+/// new master has little to read.
+const SUMMARY_AFTER: i64 = 20_000;
+/// Size of a record of such a summary.
+const SUMMARY_BYTES: usize = 256 * 1024;
+/// With more batches on lease than this, nothing more is handed out. They need about 200 MB.
+const MAX_BATCHES: usize = 2_000_000;
+/// What a group has popped is forgotten after this time without leases.
+const FORGET_AFTER: Duration = Duration::from_mins(10);
+/// A message that cannot be copied stays on lease for this time.
+const NOT_COPIED: i64 = 600_000;
+/// The holders of leases have this time to find a new master, in ms. Clients update their route
+/// every 30 s.
+const HOLDER_GRACE_MS: i64 = 60_000;
+/// When a consumer has first popped a message, in ms since 1970 (upstream).
+const FIRST_POP_TIME: &str = "1ST_POP_TIME";
+
+/// See the description of this file.
+pub(crate) struct PopReviveService {
+    state: Arc<BrokerState>,
+    worker: ServiceThread,
+}
+
+/// What the thread keeps between two calls of [`PopReviveService::step`].
+pub(crate) struct PopReviveWorkerState {
+    /// When this broker became master, and when the periodic work was last done.
+    since: Duration,
+    tidied: Duration,
+    progress: PopReviveProgress,
+}
+
+/// From where the leases must be read.
+#[derive(Default)]
+struct PopReviveProgress {
+    committed: i64,
+    /// The next offset, and the position up to which the log must be safe before it is committed.
+    proposed: Option<(i64, u64)>,
+}
+
+/// Messages of one batch whose lease has ended.
+type ExpiredPopBatch = (PopQueueId, PopBatchId, Vec<i64>);
+
+impl PopReviveService {
+    pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
+        Self {
+            state: Arc::clone(state),
+            worker: ServiceThread::new("leases"),
+        }
+    }
+
+    /// A slave that acts for its master cannot store leases, so popped messages wait for the
+    /// master.
+    pub(crate) fn start(self: &Arc<Self>, target: &DueMessageDestination) -> std::io::Result<()> {
+        if matches!(target, DueMessageDestination::OtherMasters(_)) {
+            return Ok(());
+        }
+        let revival = Arc::clone(self);
+        self.worker.start(move || revival.run())
+    }
+
+    /// Stops the thread and waits for it. Clears the leases, because another broker is now
+    /// responsible for them.
+    pub(crate) fn stop(&self) {
+        if self.worker.stop(|| self.state.leases.wake_reviver()) {
+            self.state.leases.invalidate();
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.worker.is_stopped()
+    }
+
+    fn run(&self) {
+        let mut work = self.worker_state();
+        while !self.is_stopped() {
+            let Some((now, next)) = self.step(&mut work) else {
+                std::thread::park_timeout(RETRY_AFTER);
+                continue;
+            };
+            let most = match next {
+                i64::MAX => HOUSEKEEPING_INTERVAL,
+                _ => CLOCK_CHECK_INTERVAL,
+            };
+            if self.is_stopped() {
+                return;
+            }
+            self.state.leases.wait(now, most);
+        }
+    }
+
+    /// The state for the first [`Self::step`] of a master.
+    pub(crate) fn worker_state(&self) -> PopReviveWorkerState {
+        let now = self.state.node.clock.monotonic();
+        PopReviveWorkerState {
+            since: now,
+            tidied: now,
+            progress: PopReviveProgress::default(),
+        }
+    }
+
+    /// One round of the thread. Returns its time and when the next lease ends, or `None` if the
+    /// leases cannot be read yet.
+    pub(crate) fn step(&self, work: &mut PopReviveWorkerState) -> Option<(i64, i64)> {
+        let BrokerState {
+            node,
+            store,
+            acks,
+            leases,
+            ..
+        } = &*self.state;
+        let clock = &node.clock;
+        if !leases.is_loaded() {
+            // First wait until everything that was received from the previous master is in its
+            // queues, and on disk. Otherwise a power cut could lose copies of messages whose
+            // offsets are committed soon.
+            let end = store.appended();
+            let is_complete = self.state.wait_written(end, acks.epoch())
+                && store.wait_flushed(end, FLUSH_TIMEOUT);
+            if !is_complete || !self.read(&mut work.progress) {
+                return None;
+            }
+        }
+        if clock.monotonic().saturating_sub(work.tidied) >= HOUSEKEEPING_INTERVAL {
+            work.tidied = clock.monotonic();
+            self.housekeep(&mut work.progress);
+            checkpoints::finish(&self.state, &self.worker);
+            retries::migrate_retries(&self.state, work.since);
+        }
+        let now = clock.now_ms();
+        leases.set_alarm(i64::MAX);
+        let next = self.revive(now);
+        leases.schedule_expiry(next);
+        Some((now, next))
+    }
+
+    /// Restores the leases from the log. Returns false if that was interrupted.
+    fn read(&self, progress: &mut PopReviveProgress) -> bool {
+        let BrokerState {
+            store,
+            metadata,
+            leases,
+            ..
+        } = &*self.state;
+        let offsets = &metadata.offsets;
+        let era = leases.invalidate();
+        let (min, max) = (
+            store.min_offset(LEASE_TOPIC, 0),
+            store.max_offset(LEASE_TOPIC, 0),
+        );
+        let begin = offsets
+            .query(GROUP, LEASE_TOPIC, 0)
+            .unwrap_or(min)
+            .min(max)
+            .max(min);
+        let mut reading = PopLeaseTableLoader::default();
+        // A record that is older than the first message of its queue is about messages that are
+        // gone: they have expired, or the topic was deleted and perhaps created again.
+        let mut queue_starts = HashMap::new();
+        let mut applies = |position: i64, group: &str, topic: &str, id: PopQueueId| {
+            queue_starts
+                .entry((id.source.topic(group, topic).into_owned(), id.id))
+                .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1).pop())
+                .is_some_and(|(start, ..)| start < position)
+        };
+        let mut next = begin;
+        while next < max && !self.is_stopped() {
+            let units = store.query_consume_queue(LEASE_TOPIC, 0, next, UNITS);
+            if units.is_empty() {
+                break;
+            }
+            next += i64::try_from(units.len()).unwrap_or(i64::MAX);
+            let place = |(at, size, _): &(i64, i32, i64)| (at.unsigned_abs(), size.unsigned_abs());
+            let places: Vec<(u64, u32)> = units.iter().map(place).collect();
+            let mut bytes = Vec::new();
+            for record in store
+                .read_records(&places, &mut bytes)
+                .into_iter()
+                .flatten()
+            {
+                let record = MessageRecordView::parse(&bytes[record]);
+                let read = record.map(|record| {
+                    reading.record(record.body, |group, topic, id| {
+                        applies(record.physical_offset, group, topic, id)
+                    })
+                });
+                if !matches!(read, Ok(Ok(()))) {
+                    tracing::warn!(
+                        "a record of leases cannot be read; its messages may come twice"
+                    );
+                }
+            }
+        }
+        for (group, topic, id, leases) in reading.queues() {
+            let stored = id.source.topic(group, topic);
+            // This also corrects an offset that lies beyond the end of the queue.
+            let end = store.max_offset(&stored, id.id);
+            leases.skip_to(offsets.query(group, &stored, id.id).unwrap_or(0));
+            leases.truncate(end);
+            offsets.advance(group, &stored, id.id, leases.committable_offset());
+        }
+        *progress = PopReviveProgress {
+            committed: begin,
+            proposed: None,
+        };
+        let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
+        let is_read = !self.is_stopped() && leases.replace(reading, era, held_until);
+        if is_read {
+            self.state.lite.mark_all_ready(|_| true, &self.state.held);
+        }
+        tracing::debug!(records = next - begin, is_read, "read the leases");
+        is_read
+    }
+
+    /// Copies the messages whose lease has ended. Returns when the next one ends.
+    fn revive(&self, now: i64) -> i64 {
+        let mut next = i64::MAX;
+        for consumption in self.state.leases.all() {
+            loop {
+                let Some(mut book) = consumption.lock() else {
+                    break;
+                };
+                if self.commit_durable(&consumption, &mut book) {
+                    next = next.min(now + FLUSH_POLL_INTERVAL_MS);
+                }
+                let (ended, is_free, due) = expired(&mut book, now);
+                drop(book);
+                if is_free {
+                    let GroupTopicPopLeases { topic, group, .. } = &*consumption;
+                    self.state.wake_consumers(topic, group);
+                }
+                if ended.is_empty() {
+                    next = next.min(due);
+                    break;
+                }
+                let redelivery = PopRedelivery {
+                    broker: &self.state,
+                    consumption: &consumption,
+                    retries_in_place: 0,
+                };
+                if let Err(error) = redelivery.run(&ended) {
+                    tracing::warn!(
+                        group = &*consumption.group,
+                        topic = &*consumption.topic,
+                        %error,
+                        "messages that were not acknowledged in time are handed out later"
+                    );
+                    next = next.min(now + i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1));
+                    break;
+                }
+                if self.is_stopped() {
+                    return next;
+                }
+            }
+        }
+        next
+    }
+
+    /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
+    fn commit_durable(&self, consumption: &GroupTopicPopLeases, book: &mut PopLeaseQueues) -> bool {
+        let store = &self.state.store;
+        let safe = store.flushed().min(store.confirm_offset());
+        let GroupTopicPopLeases { group, topic, .. } = consumption;
+        let mut is_open = false;
+        for (id, leases) in &mut book.queues {
+            if leases.has_moved() {
+                leases.mark_durable(safe);
+                leases::commit(&self.state, group, topic, *id, leases);
+                is_open |= leases.has_moved();
+            }
+        }
+        is_open
+    }
+
+    /// Commits offsets, forgets groups without leases, and decides from where a new master must
+    /// read the leases.
+    fn housekeep(&self, progress: &mut PopReviveProgress) {
+        let BrokerState {
+            store,
+            metadata,
+            node,
+            leases,
+            ..
+        } = &*self.state;
+        let safe = store.flushed().min(store.confirm_offset());
+        // The end is read first: leases in later records are read again in any case.
+        let end = store.max_offset(LEASE_TOPIC, 0);
+        let log = store.appended();
+        let now = node.clock.monotonic();
+        let mut batches = 0;
+        for consumption in leases.all() {
+            let Some(mut book) = consumption.lock() else {
+                continue;
+            };
+            let GroupTopicPopLeases { group, topic, .. } = &*consumption;
+            for (id, leases) in &mut book.queues {
+                // This also commits what was skipped because no consumer wants it.
+                leases::commit(&self.state, group, topic, *id, leases);
+                batches += leases.batches() + usize::from(leases.has_moved());
+            }
+            drop(book);
+            leases.remove_if(&consumption, |book| {
+                let asked = book.asked.unwrap_or_default();
+                let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
+                book.is_idle() && (is_lite || now.saturating_sub(asked) > FORGET_AFTER)
+            });
+        }
+        let timeout = node.config().lite_subscription_check_timeout_mills;
+        let timeout = Duration::from_millis(timeout.unsigned_abs());
+        self.state.lite.remove_clients(|_, idle| idle > timeout);
+        if batches > MAX_BATCHES && !leases.is_full() {
+            tracing::warn!(
+                batches,
+                "consumers have popped too many messages without acknowledging them; they get no more until they do"
+            );
+        }
+        leases.set_full(batches > MAX_BATCHES);
+        leases.forget_unclaimed(node.clock.now_ms());
+        if let Some((offset, _)) = progress.proposed.take_if(|(_, log)| *log <= safe) {
+            metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
+            progress.committed = offset;
+        }
+        let records = end - progress.committed;
+        if progress.proposed.is_some() || records <= 0 {
+            return;
+        }
+        let many = i64::try_from(batches).unwrap_or(i64::MAX);
+        if batches == 0 {
+            progress.proposed = Some((end, log));
+        } else if records > SUMMARY_AFTER.max(many.saturating_mul(4)) {
+            match self.summarize() {
+                Ok(proposed) => progress.proposed = proposed,
+                Err(error) => tracing::debug!(%error, "the leases are stored again later"),
+            }
+        }
+    }
+
+    /// Stores all leases again. Returns the offset of the first record and the end of the last one.
+    fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
+        let mut summary: Option<(i64, u64)> = None;
+        for consumption in self.state.leases.all() {
+            // The lock is held until the last record of this group and topic, so that no change
+            // comes in between.
+            let Some(book) = consumption.lock() else {
+                return Ok(None);
+            };
+            let mut writer = PopLeaseRecordWriter::default();
+            let mut append = |writer: &mut PopLeaseRecordWriter| {
+                if let Some(appended) = leases::store(&self.state, writer)? {
+                    let first = summary.map_or(appended.queue_offset, |(first, _)| first);
+                    summary = Some((first, appended.end));
+                }
+                Ok::<(), PutError>(())
+            };
+            for (id, leases) in &book.queues {
+                for change in leases.summary() {
+                    writer.push(&consumption.group, &consumption.topic, *id, &change);
+                    if writer.body().len() >= SUMMARY_BYTES {
+                        append(&mut writer)?;
+                    }
+                }
+            }
+            append(&mut writer)?;
+        }
+        self.state.store.drive();
+        Ok(summary)
+    }
+}
+
+/// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
+pub(super) struct PopRedelivery<'a> {
+    pub(super) broker: &'a BrokerState,
+    pub(super) consumption: &'a GroupTopicPopLeases,
+    /// How often the messages were retried without leaving their queue, because it is ordered.
+    pub(super) retries_in_place: i32,
+}
+
+impl PopRedelivery<'_> {
+    /// Blocks until the copies are written.
+    pub(super) fn run(&self, ended: &[ExpiredPopBatch]) -> Result<(), PutError> {
+        let broker = self.broker;
+        let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+        let settings = broker.metadata.groups.find(group);
+        let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
+        'read: for (queue, batch, offsets) in ended {
+            let stored = queue.source.topic(group, topic);
+            for offset in offsets {
+                let place = (*queue, *batch, *offset);
+                // Without the group, nobody will ever read the copy.
+                let record = settings.as_ref().and_then(|_| {
+                    let record = record_at(broker, &stored, queue.id, *offset);
+                    record.filter(|record| MessageRecordView::parse(record).is_ok())
+                });
+                let Some(record) = record else {
+                    gone.push(place);
+                    continue;
+                };
+                bytes += record.len();
+                found.push((place, record));
+                if bytes >= MAX_BYTES {
+                    break 'read;
+                }
+            }
+        }
+        if !gone.is_empty() {
+            let messages = gone.len();
+            tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
+            self.release(&gone)?;
+        }
+        match settings {
+            Some(settings) => self.copy(&settings, &found),
+            None => Ok(()),
+        }
+    }
+
+    fn release(&self, places: &[(PopQueueId, PopBatchId, i64)]) -> Result<(), PutError> {
+        let mut writer = PopLeaseRecordWriter::default();
+        for (queue, batch, offset) in places {
+            let claim = leases::LeasedMessageRef {
+                group: &self.consumption.group,
+                topic: &self.consumption.topic,
+                queue: *queue,
+                batch: *batch,
+                offset: *offset,
+            };
+            leases::acknowledge(self.broker, &claim, &mut writer);
+        }
+        leases::store(self.broker, &mut writer)?;
+        self.broker.store.drive();
+        Ok(())
+    }
+
+    /// Appends the copies together with the end of the leases. The copies come first: if the log
+    /// ends between them, the messages are still on lease.
+    fn copy(
+        &self,
+        settings: &SubscriptionGroupConfig,
+        found: &[((PopQueueId, PopBatchId, i64), Bytes)],
+    ) -> Result<(), PutError> {
+        if found.is_empty() {
+            return Ok(());
+        }
+        let broker = self.broker;
+        let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+        let is_suspended = |queue: &PopQueueId, batch: PopBatchId| {
+            let book = self.consumption.lock();
+            book.is_some_and(|book| {
+                book.queues
+                    .get(queue)
+                    .is_some_and(|l| l.is_suspended(batch))
+            })
+        };
+        let records: Vec<MessageRecordView<'_>> = found
+            .iter()
+            .filter_map(|((queue, batch, _), bytes)| {
+                let record = MessageRecordView::parse(bytes).ok()?;
+                let retries = record.reconsume_times.max(self.retries_in_place);
+                Some(MessageRecordView {
+                    // The copy counts one more.
+                    reconsume_times: retries.saturating_sub(is_suspended(queue, *batch).into()),
+                    ..record
+                })
+            })
+            .collect();
+        let original = lite::parse_queue_name(topic).map_or(&**topic, |(parent, _)| parent);
+        let lease_topic = own_topic(broker, LEASE_TOPIC)?;
+        let copies: Vec<(Arc<Topic>, Vec<u8>)> = records
+            .iter()
+            .zip(found)
+            .map(|(record, ((_, batch, _), _))| {
+                redelivery_topic(broker, settings, original, record, batch.pop_time)
+            })
+            .collect::<Result<_, _>>()?;
+
+        let era = broker.acks.epoch();
+        let Some(mut book) = self.consumption.lock() else {
+            return Ok(());
+        };
+        // Some may have been acknowledged meanwhile.
+        let changes: Vec<Option<PopLeaseChange>> = found
+            .iter()
+            .map(|((queue, batch, offset), _)| book.queues.get(queue)?.release(*batch, *offset))
+            .collect();
+        let mut writer = PopLeaseRecordWriter::default();
+        let texts: Vec<_> = copies
+            .iter()
+            .map(|(_, properties)| String::from_utf8_lossy(properties))
+            .collect();
+        let mut messages = Vec::with_capacity(found.len() + 1);
+        for (at, change) in changes.iter().enumerate() {
+            let Some(change) = change else { continue };
+            let (record, (to, _)) = (&records[at], &copies[at]);
+            messages.push(InnerMessage {
+                reconsume_times: record.reconsume_times.saturating_add(1),
+                ..copy_of(record, to, &texts[at])
+            });
+            writer.push(group, topic, found[at].0.0, change);
+        }
+        if messages.is_empty() {
+            return Ok(());
+        }
+        messages.push(of_broker(broker, &lease_topic, writer.body()));
+        let appended = match append_inner(broker, &messages) {
+            Ok(appended) => appended,
+            Err(
+                error @ (PutError::MessageTooLarge { .. }
+                | PutError::TopicTooLong(_)
+                | PutError::PropertiesTooLong(_)),
+            ) => {
+                drop(book);
+                return self.copy_singly(settings, found, &error);
+            }
+            Err(error) => return Err(error),
+        };
+        for (((queue, _, offset), _), change) in found.iter().zip(&changes) {
+            if let (Some(change), Some(leases)) = (change, book.queues.get_mut(queue)) {
+                leases.apply(change);
+                leases.moved(*offset, appended.end);
+            }
+        }
+        drop(book);
+        broker.store.drive();
+        broker.store.request_flush();
+        if !broker.wait_written(appended.end, era) {
+            return Err(PutError::Busy("the log was not written in time"));
+        }
+        let stats = &broker.node.stats;
+        for (to, _) in &copies {
+            stats.put(to.stats(stats), 1, 0);
+        }
+        broker.wake_consumers(topic, group);
+        Ok(())
+    }
+
+    /// One of the messages can never be copied, for example because `maxMessageSize` was lowered.
+    fn copy_singly(
+        &self,
+        settings: &SubscriptionGroupConfig,
+        found: &[((PopQueueId, PopBatchId, i64), Bytes)],
+        error: &PutError,
+    ) -> Result<(), PutError> {
+        if let [((queue, batch, offset), _)] = found {
+            let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+            tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
+            let claim = leases::LeasedMessageRef {
+                group,
+                topic,
+                queue: *queue,
+                batch: *batch,
+                offset: *offset,
+            };
+            let mut writer = PopLeaseRecordWriter::default();
+            leases::extend(
+                self.broker,
+                &claim,
+                InvisibleTime::counted(NOT_COPIED),
+                &mut writer,
+            );
+            return leases::store(self.broker, &mut writer).map(|_| ());
+        }
+        found
+            .iter()
+            .try_for_each(|one| self.copy(settings, std::slice::from_ref(one)))
+    }
+}
+
+/// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
+/// ends.
+fn expired(book: &mut PopLeaseQueues, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
+    let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
+    let mut rest = MAX_BATCH_MESSAGES;
+    for (id, leases) in &mut book.queues {
+        let expired = leases.expired(now, rest);
+        is_free |= expired.is_free;
+        for (batch, offsets) in expired.batches {
+            rest = rest.saturating_sub(offsets.len());
+            ended.push((*id, batch, offsets));
+        }
+        due = due.min(leases.next_expiry().unwrap_or(i64::MAX));
+    }
+    (ended, is_free, due)
+}
+
+/// The topic to which a message goes that was popped from `topic` and not acknowledged in time, and
+/// its properties there.
+pub(super) fn redelivery_topic(
+    broker: &BrokerState,
+    settings: &SubscriptionGroupConfig,
+    topic: &str,
+    record: &MessageRecordView<'_>,
+    pop_time: i64,
+) -> Result<(Arc<Topic>, Vec<u8>), PutError> {
+    let group = &settings.group_name;
+    let is_dead = record.reconsume_times >= settings.retry_max_times;
+    let target = if is_dead {
+        own_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))?
+    } else {
+        retries::claim_pop_retry_topic(broker, group, topic)?
+    };
+    let properties = returned_properties(record, topic, pop_time, is_dead);
+    Ok((target, properties))
+}
+
+fn returned_properties(
+    record: &MessageRecordView<'_>,
+    topic: &str,
+    pop_time: i64,
+    is_dead: bool,
+) -> Vec<u8> {
+    let mut properties = with_original_topic(record, topic.as_bytes());
+    if find_property(&properties, FIRST_POP_TIME).is_none() {
+        let time = pop_time.to_string();
+        set_property(&mut properties, FIRST_POP_TIME, time.as_bytes());
+    }
+    if !is_dead {
+        return properties;
+    }
+    let returned = MessageRecordView {
+        properties: &properties,
+        ..*record
+    };
+    retry_properties(&returned, 0)
+}

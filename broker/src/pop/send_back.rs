@@ -1,0 +1,179 @@
+//! A consumer returns a message that it could not handle. The message goes to the group's retry
+//! topic, with a longer delay each time, and finally to the dead-letter topic.
+
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+use broker_core::access::AclActionSet;
+use broker_core::metadata::topic::{SCHEDULE_TOPIC, perm};
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
+use protocol::message::{MessageRecordView, find_property, property};
+use protocol::{request_code, response_code};
+use smallvec::smallvec;
+
+use super::retries::retry_properties;
+use crate::append::inner::{self, InnerMessage};
+use crate::authorization::{AccessControlled, AclResources, Authorized, joined};
+use crate::request_error::RequestError;
+
+/// Queues of a dead-letter topic (upstream `DLQ_NUMS_PER_GROUP`).
+const DLQ_QUEUES: i32 = 1;
+/// Delay level of a message's first retry. Each further retry uses the next level.
+const FIRST_RETRY_LEVEL: i32 = 3;
+
+pub(crate) struct SendBackRequest {
+    pub(crate) group: String,
+    /// Position of the message in the log.
+    pub(crate) position: i64,
+    /// 0 for the next level, or negative for the dead-letter topic.
+    pub(crate) delay_level: i32,
+    /// `None` for the group's limit.
+    pub(crate) max_reconsume_times: Option<i32>,
+    pub(crate) unit_mode: bool,
+}
+
+impl AccessControlled for SendBackRequest {
+    fn code(&self) -> i32 {
+        request_code::CONSUMER_SEND_MSG_BACK
+    }
+
+    /// The topic is checked when the message has been read.
+    fn resources(&self) -> AclResources<'_> {
+        smallvec![joined(&self.group)]
+    }
+}
+
+/// Reads the record and waits for the log, so it blocks.
+pub(crate) fn send_back(
+    broker: &Arc<BrokerState>,
+    request: &Authorized<SendBackRequest>,
+) -> Result<(), RequestError> {
+    let (group_name, offset) = (&*request.group, request.position);
+    if !broker.node.is_master() {
+        // The consumer then sends the message to its retry topic itself.
+        return Err(RequestError::system_error(broker.not_master().1));
+    }
+    let config = broker.node.config();
+    let Some(group) = broker
+        .metadata
+        .groups
+        .find_or_create(group_name, config.auto_create_subscription_group)
+    else {
+        return Err(RequestError::new(
+            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+            format!("subscription group not exist, {group_name}"),
+        ));
+    };
+    if !perm::is_writable(config.broker_permission) {
+        return Err(RequestError::new(
+            response_code::NO_PERMISSION,
+            format!(
+                "the broker[{}] sending message is forbidden",
+                broker.node.address()
+            ),
+        ));
+    }
+    if group.retry_queue_nums <= 0 {
+        return Ok(());
+    }
+    let unit = request.unit_mode;
+    let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
+    let mut target = broker.metadata.topics.create_for_group(
+        &retry_topic,
+        group.retry_queue_nums,
+        perm::READ | perm::WRITE,
+        unit,
+    )?;
+    if !perm::is_writable(target.config.perm) {
+        return Err(RequestError::new(
+            response_code::NO_PERMISSION,
+            format!("the topic[{retry_topic}] sending message is forbidden"),
+        ));
+    }
+    let (principal, needs) = (request.principal(), (request.code(), AclActionSet::SUB));
+    let bytes = principal.read_message(broker, needs, Some(group_name), offset)?;
+    let record = bytes
+        .as_ref()
+        .and_then(|bytes| MessageRecordView::parse(bytes).ok());
+    let Some(record) = record else {
+        return Err(RequestError::system_error(format!(
+            "look message by offset failed, {offset}"
+        )));
+    };
+
+    let max_reconsume_times = request.max_reconsume_times.unwrap_or(group.retry_max_times);
+    let requested_level = request.delay_level;
+    let is_dead = record.reconsume_times >= max_reconsume_times || requested_level < 0;
+    let delay = match (is_dead, requested_level) {
+        (true, _) => 0,
+        (false, 0) => FIRST_RETRY_LEVEL.saturating_add(record.reconsume_times),
+        (false, level) => level,
+    };
+    if is_dead {
+        let dead_letters = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
+        target = broker.metadata.topics.create_for_group(
+            &dead_letters,
+            DLQ_QUEUES,
+            perm::READ | perm::WRITE,
+            unit,
+        )?;
+    }
+    if !target.is_registered() {
+        // The topic may be new. Its record must come before its messages, or the broker would not
+        // know it after a crash.
+        let logged = broker.state_log.flush_metadata();
+        logged.map_err(|error| RequestError::system_error(error.to_string()))?;
+    }
+    let queue_id = random_queue(if is_dead {
+        DLQ_QUEUES
+    } else {
+        group
+            .retry_queue_nums
+            .min(target.config.write_queue_nums.max(1))
+    });
+
+    let properties = retry_properties(&record, delay);
+    let message = InnerMessage {
+        topic: &target,
+        queue_id,
+        flag: record.flag,
+        sys_flag: record.sys_flag,
+        born_timestamp: record.born_timestamp,
+        born_host: record.born_host,
+        reconsume_times: record.reconsume_times.saturating_add(1),
+        prepared_transaction_offset: 0,
+        body: record.body,
+        properties: &String::from_utf8_lossy(&properties),
+        delay_level: delay,
+    };
+    let era = broker.acks.epoch();
+    let appended = inner::put_message(broker, &message).map_err(|error| {
+        broker.node.stats.put_failed();
+        RequestError::system_error(error.to_string())
+    })?;
+    // The consumer commits behind the message next, and may do that on a slave.
+    broker.wait_durable(appended.end, era)?;
+    let stored_under = if delay > 0 {
+        SCHEDULE_TOPIC
+    } else {
+        target.name()
+    };
+    broker.node.stats.put(
+        &broker.node.stats.topic(stored_under),
+        1,
+        appended.end - appended.phy_offset,
+    );
+    let original = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
+    broker
+        .node
+        .stats
+        .sent_back(&String::from_utf8_lossy(original), group_name);
+    Ok(())
+}
+
+fn random_queue(queues: i32) -> i32 {
+    let nanos = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, |now| now.subsec_nanos());
+    i32::try_from(nanos / 1000 % u32::try_from(queues.max(1)).unwrap_or(1)).unwrap_or(0)
+}

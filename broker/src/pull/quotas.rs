@@ -1,0 +1,52 @@
+//! Applies the quotas of users and topics to pulls. The accounts are in [`broker_core::quota`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::longpolling::ValidatedPullRequest;
+use broker_core::quota::{ConnectionQuotaSlots, MAX_DELAY};
+use bytes::BytesMut;
+use protocol::quota::QuotaKind;
+use remoting::Connection;
+
+use crate::authorization::Principal;
+use crate::request_error::RequestError;
+
+/// Serves a checked pull, now or when the pulls before it are paid for. A pull that has waited is
+/// not held back again, so that each queue gets its turn.
+pub(crate) fn serve_pull(
+    broker: &Arc<BrokerState>,
+    (connection, slots): (&Arc<Connection>, &ConnectionQuotaSlots),
+    principal: &Principal,
+    mut job: ValidatedPullRequest,
+    out: &mut BytesMut,
+) -> Result<(), RequestError> {
+    job.user_quota = principal.quota().cloned();
+    let quotas = job.topic.quotas(principal.quota());
+    let mut delay = Duration::ZERO;
+    if !quotas.is_empty() {
+        quotas.admit_connection(slots)?;
+        let max_delay = job.suspend.unwrap_or_default().max(MAX_DELAY);
+        delay = quotas.admit_poll(max_delay, broker.node.clock.monotonic())?;
+        let messages = u32::try_from(quotas.limit(QuotaKind::MessagesOut)).unwrap_or(u32::MAX);
+        job.max_count = job.max_count.min(messages);
+        job.max_bytes = job.max_bytes.min(quotas.limit(QuotaKind::BytesOut));
+    }
+    if delay.is_zero() {
+        super::serve(broker, connection, job, out);
+        return Ok(());
+    }
+    job.admit_waiting()?;
+    job.suspend = job.suspend.and_then(|time| time.checked_sub(delay));
+    let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
+    tokio::spawn(async move {
+        tokio::time::sleep(delay).await;
+        if connection.is_open() {
+            let mut out = BytesMut::new();
+            super::serve(&broker, &connection, job, &mut out);
+            connection.send_encoded(&out);
+        }
+    });
+    Ok(())
+}

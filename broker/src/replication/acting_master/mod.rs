@@ -1,0 +1,164 @@
+//! The acting master (`enableSlaveActingMaster` with `enableRemoteEscape`).
+//!
+//! While the master of a group is gone, its slave with the smallest id does the work that only a
+//! master does: delayed messages, timer messages and half messages of transactions that are due go
+//! to other masters of the cluster ([`sender`]). The slave never writes to its own log, so this log
+//! stays a copy of the master's.
+//!
+//! Its progress is in the same metadata that a slave copies from its master: offsets (43), delay
+//! offsets (45) and timers (60). A returning master first asks the slave to stop (906), then takes
+//! this metadata, and only then registers.
+
+mod rule;
+mod sender;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DueMessageDestination;
+use broker_core::node::role::ReplicaRole;
+use remoting::RemotingClient;
+
+use self::rule::{
+    ActingMasterDecision, ActingMasterInputs, BrokerGroupMembers, MasterAbsenceTracker,
+};
+use self::sender::EscapeSender;
+use crate::master_services::MasterOnlyServices;
+use crate::replication::ha::metadata_sync;
+use crate::worker::ServiceThread;
+
+/// Limit for the request to a name server for the members of the group.
+const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn milliseconds(value: impl TryInto<u64>) -> Duration {
+    Duration::from_millis(value.try_into().unwrap_or(0))
+}
+
+/// Decides on its own thread whether this broker acts for its master.
+pub(crate) struct ActingMaster {
+    state: Arc<BrokerState>,
+    duties: MasterOnlyServices,
+    worker: ServiceThread,
+}
+
+impl ActingMaster {
+    pub(crate) fn new(state: &Arc<BrokerState>, duties: MasterOnlyServices) -> Self {
+        Self {
+            state: Arc::clone(state),
+            duties,
+            worker: ServiceThread::new("acting-master"),
+        }
+    }
+
+    /// Starts the thread. A dledger group elects its master and needs none.
+    pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
+        if self.state.node.role.role() != ReplicaRole::Slave
+            || self.state.node.settings.dledger.is_some()
+        {
+            return Ok(());
+        }
+        let acting = Arc::clone(self);
+        self.worker.start(move || acting.run())
+    }
+
+    /// Ends the thread and its work, and waits for it.
+    pub(crate) fn stop(&self) {
+        self.worker.stop(|| self.state.acting.wake());
+    }
+
+    fn run(&self) {
+        let client = self.state.node.name_server_client();
+        let mut watch = MasterAbsenceTracker::default();
+        while !self.worker.is_stopped() {
+            let view = self.view();
+            match watch.step(&view, || self.members(&client)) {
+                ActingMasterDecision::Begin(members) => self.begin(&client, &view, members),
+                ActingMasterDecision::End => self.end(),
+                ActingMasterDecision::GoOn => {}
+            }
+            let every = self.state.node.config().broker_heartbeat_interval;
+            self.state.acting.wait(milliseconds(every));
+        }
+        if self.state.acting.is_acting() {
+            self.end();
+        }
+    }
+
+    fn view(&self) -> ActingMasterInputs {
+        let BrokerState {
+            node,
+            copies,
+            link,
+            acting,
+            ..
+        } = &*self.state;
+        let (config, role) = (node.config(), node.role.current());
+        ActingMasterInputs {
+            now: node.clock.monotonic(),
+            own_id: role.broker_id,
+            enabled: config.enable_slave_acting_master && config.enable_remote_escape,
+            has_master: role.master.address.is_some()
+                || copies.is_master_reachable()
+                || link.status().connected,
+            master_returned: acting.master_returned(),
+            patience: milliseconds(config.broker_not_active_timeout_millis),
+        }
+    }
+
+    /// The members of the group according to all name servers that answer. Each may lack some.
+    fn members(&self, client: &RemotingClient) -> Option<BrokerGroupMembers> {
+        let config = self.state.node.config();
+        let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
+            .with_timeout(NAMESRV_TIMEOUT);
+        self.state.pools.blocking.wait(async {
+            let mut found: Option<BrokerGroupMembers> = None;
+            for name_server in admin.name_server_addresses().await.ok()? {
+                // Name servers of 4.x do not know the request for the members of one group (901).
+                let cluster = admin.cluster_info_of(&name_server.to_string()).await;
+                if let Ok(mut cluster) = cluster {
+                    let group = cluster.broker_addr_table.remove(&config.broker_name);
+                    let members = found.get_or_insert_default();
+                    members.extend(group.map(|group| group.broker_addrs).unwrap_or_default());
+                }
+            }
+            found
+        })
+    }
+
+    fn begin(
+        &self,
+        client: &RemotingClient,
+        view: &ActingMasterInputs,
+        mut members: BrokerGroupMembers,
+    ) {
+        members.remove(&view.own_id);
+        let others: Vec<String> = members.into_values().collect();
+        // Another slave may have acted until now.
+        let taken = metadata_sync::merge_slave_progress(&self.state, client, &others);
+        self.state.pools.blocking.wait(taken);
+        if !self.state.acting.begin(view.master_returned) {
+            return;
+        }
+        tracing::warn!(
+            "the master of this group is gone: this slave sends delayed messages, timer messages and half messages to other masters until it is back"
+        );
+        let sender = EscapeSender::new(&self.state, self.state.masters.clone());
+        if let Err(error) = self
+            .duties
+            .start(&DueMessageDestination::OtherMasters(Arc::new(sender)))
+        {
+            tracing::error!(%error, "a part of the master's work does not run");
+        }
+    }
+
+    fn end(&self) {
+        self.duties.stop();
+        let metadata = &self.state.metadata;
+        metadata.offsets.persist(&metadata.saver);
+        self.state.acting.end();
+        tracing::info!("this slave does not act for its master any more");
+    }
+}

@@ -1,0 +1,970 @@
+//! The member of a dledger group inside a broker: the thread that runs [`RaftMember`] and carries
+//! out its decisions.
+//!
+//! Each loop handles messages, new frames and ticks, writes the log once, and then sends. If
+//! responses are waiting whose outcome became unknown, they are sent **before** the commit position
+//! moves. Otherwise a client could get a success for a message whose place in the log was taken by
+//! a message of another leader.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak, mpsc};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use broker_core::BrokerState;
+use broker_core::node::role;
+use broker_core::node::role::MasterAddress;
+use broker_core::node::settings::{DLedgerConfig, name_of};
+use broker_raft::entry::{
+    HardState, Membership, RaftEntryLog as _, RaftMemberRecoveryState, RaftMembershipChange,
+};
+use broker_raft::gate::RaftProposalGate;
+use broker_raft::member::{
+    LeaderIneligibility, RaftCommitWatermark, RaftMember, RaftMemberError, RaftOutput,
+    RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
+};
+use parking_lot::{Condvar, Mutex};
+use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
+use store::MessageStore;
+
+use super::health::RaftDriverWatchdog;
+use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
+use super::metadata::{self, CommittedMetadataEntry, ReplicatedMetadata};
+use super::peers::RaftPeerIdentities;
+use super::transport::{
+    InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportHandler,
+};
+use crate::replication::log_health::{CommitLogCapacityMonitor, CommitLogHealthSample};
+
+/// Limit of bytes that are appended and not committed; further sends are answered SYSTEM_BUSY.
+const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
+/// If the thread could not run for a while (SIGSTOP, a disk that hangs), it makes up for this many
+/// ticks at most.
+const MAX_TICKS_AT_ONCE: u32 = 5;
+/// Limit for the response to a request to the group's thread.
+const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait of a leader that stops for a member that could take over.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval of the check whether the group's thread hangs.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after the return of a member until the leader registers again. A member that comes back may
+/// have registered itself as master, and a 4.x name server accepts that.
+const REGISTER_AFTER: Duration = Duration::from_secs(1);
+
+type RaftDriverReplySender<T> = mpsc::SyncSender<T>;
+
+enum RaftDriverEvent {
+    Message(InboundRaftMessage),
+    Lost(u64),
+    TransportFailed,
+    Retire,
+    Transfer(
+        Option<u64>,
+        RaftDriverReplySender<Result<(), RaftRequestError>>,
+    ),
+    Change(
+        RaftMembershipChange,
+        RaftDriverReplySender<Result<(), RaftRequestError>>,
+    ),
+    Stop,
+}
+
+#[derive(Default)]
+struct RaftDriverInbox {
+    events: Mutex<RaftDriverEventQueue>,
+    came: Condvar,
+}
+
+/// Messages to the group's thread. The transport limits the bytes of each member's messages; other
+/// events are rare.
+#[derive(Default)]
+struct RaftDriverEventQueue {
+    queue: VecDeque<RaftDriverEvent>,
+    poked: bool,
+    /// The thread has ended, and nothing takes events any more.
+    closed: bool,
+}
+
+impl RaftDriverInbox {
+    fn push(&self, event: RaftDriverEvent) {
+        let mut events = self.events.lock();
+        if events.closed {
+            return;
+        }
+        events.queue.push_back(event);
+        self.came.notify_one();
+    }
+
+    /// Wakes the thread to look at frames or watermarks.
+    fn wake(&self) {
+        let mut events = self.events.lock();
+        if !std::mem::replace(&mut events.poked, true) {
+            self.came.notify_one();
+        }
+    }
+
+    fn close(&self) {
+        let mut events = self.events.lock();
+        events.closed = true;
+        events.queue.clear();
+    }
+
+    fn take(&self, until: Instant) -> VecDeque<RaftDriverEvent> {
+        let mut events = self.events.lock();
+        while events.queue.is_empty() && !events.poked {
+            if self.came.wait_until(&mut events, until).timed_out() {
+                break;
+            }
+        }
+        events.poked = false;
+        std::mem::take(&mut events.queue)
+    }
+}
+
+struct RaftMessageReceiver {
+    inbox: Arc<RaftDriverInbox>,
+    peers: Arc<RaftPeerIdentities>,
+}
+
+impl RaftTransportHandler for RaftMessageReceiver {
+    fn on_message(&self, delivery: InboundRaftMessage) {
+        self.inbox.push(RaftDriverEvent::Message(delivery));
+    }
+
+    fn on_peer_lost(&self, id: u64) {
+        self.inbox.push(RaftDriverEvent::Lost(id));
+    }
+
+    fn on_failure(&self) {
+        self.inbox.push(RaftDriverEvent::TransportFailed);
+    }
+
+    fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String> {
+        self.peers.record_handshake(caller)?;
+        // The greeting may contain the leader's main address, which the group's thread may be
+        // waiting for.
+        self.inbox.wake();
+        Ok(())
+    }
+}
+
+/// The broker's handle on its dledger group.
+pub struct DLedgerHandle {
+    config: DLedgerConfig,
+    inbox: Arc<RaftDriverInbox>,
+    status: Arc<Mutex<Option<RaftStatus>>>,
+    failure: Arc<Mutex<Option<String>>>,
+    pulse: Arc<RaftDriverWatchdog>,
+    peers: Arc<RaftPeerIdentities>,
+    store: Arc<MessageStore>,
+    tables: Arc<ReplicatedMetadata>,
+    threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
+}
+
+/// What is read before the store is opened.
+pub struct DLedgerBootstrap {
+    /// The directory of the log and of the state file.
+    pub directory: PathBuf,
+    /// A position up to which the log is committed.
+    pub committed: u64,
+    saved: Option<PersistedRaftState>,
+    /// How much of the topics and groups was saved beside the log.
+    pub tables: Option<metadata::MetadataCheckpoint>,
+    /// The log was restored from a backup, and no member has begun with it yet.
+    pub restored: bool,
+    listener: std::net::TcpListener,
+}
+
+/// Reads the state file and binds the port, before the store is opened.
+pub fn prepare(
+    config: &DLedgerConfig,
+    directory: PathBuf,
+    bind: SocketAddr,
+) -> io::Result<DLedgerBootstrap> {
+    debug_assert!(config.peers.contains_key(&config.id));
+    let (listener, _) = remoting::listen::bind(bind)?;
+    // Users are entries of the log, with their passwords.
+    store::ensure_private_dir(&directory)?;
+    let saved = RaftStateFile::load(&directory)?;
+    let restored = saved.is_none() && directory.join(store::RESTORED).exists();
+    Ok(DLedgerBootstrap {
+        tables: metadata::MetadataCheckpoint::load(&directory).map_err(io::Error::other)?,
+        directory,
+        committed: match &saved {
+            Some(saved) => saved.committed,
+            // Only committed entries are backed up.
+            None if restored => u64::MAX,
+            None => 0,
+        },
+        restored,
+        saved,
+        listener,
+    })
+}
+
+impl DLedgerHandle {
+    /// Starts the member's thread.
+    pub fn start(
+        broker: &Arc<BrokerState>,
+        prepared: DLedgerBootstrap,
+        config: DLedgerConfig,
+        tables: Arc<ReplicatedMetadata>,
+    ) -> io::Result<Self> {
+        let store = Arc::clone(&broker.store);
+        let flushed =
+            broker.node.settings.raw.flush_disk_type == config::broker::FlushDiskType::SyncFlush;
+        let inbox = Arc::new(RaftDriverInbox::default());
+        let gate = Arc::new(RaftProposalGate::new(MAX_UNCOMMITTED_BYTES));
+        let waker = Arc::clone(&inbox);
+        store.set_frame_append_hook(Arc::new(RaftFrameStamper {
+            gate: Arc::clone(&gate),
+            wake: Box::new(move || waker.wake()),
+        }));
+        let waker = Arc::clone(&inbox);
+        store.on_watermark(Box::new(move |_| waker.wake()));
+        let log = RaftCommitLog::new(Arc::clone(&store), flushed)?;
+        let committed = prepared.committed.min(store.written());
+        let committed = Arc::new(AtomicU64::new(committed));
+        let state_file = RaftStateFile::new(
+            &prepared.directory,
+            Arc::clone(&committed),
+            Arc::clone(&store),
+            flushed,
+        );
+        let election_timeout = broker.node.settings.election_timeout.duration();
+        let settings = RaftSettings {
+            id: config.id,
+            conf: Membership::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
+            preferred: config.preferred,
+            election_timeout,
+            unclean: prepared
+                .saved
+                .as_ref()
+                .is_some_and(|s| s.may_have_lost(store.last_shutdown(), store.written())),
+            tables: tables.applied(),
+            now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
+            seed: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0)
+                ^ u64::from(std::process::id()) << 32,
+        };
+        let saved = prepared.saved.map(|saved| saved.hard);
+        let begun = prepared
+            .restored
+            .then(|| restored_state(&store, &settings.conf));
+        let mut member =
+            RaftMember::new(settings, saved.or(begun.flatten()), log, state_file, gate)
+                .map_err(io::Error::other)?;
+        // From now on the member has a state. If that is lost, it must not begin again.
+        match fs::remove_file(prepared.directory.join(store::RESTORED)) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+        let told = member.take_output().tables;
+        tables.replay(broker, &told).map_err(io::Error::other)?;
+        let waker = Arc::clone(&inbox);
+        tables.start(broker, Arc::new(move || waker.wake()))?;
+        let identity = RaftPeerIdentity {
+            id: config.id,
+            group: config.group.clone(),
+            address: broker.node.address_for_brokers(),
+            segment_size: store.segment_size(),
+            sync_flush: flushed,
+        };
+        let peers = Arc::new(RaftPeerIdentities::new(identity.clone()));
+        let transport = RaftPeerTransport::start(
+            identity,
+            prepared.listener,
+            Arc::new(RaftMessageReceiver {
+                inbox: Arc::clone(&inbox),
+                peers: Arc::clone(&peers),
+            }),
+            Arc::clone(&broker.node.tls),
+        )?;
+        let status = Arc::new(Mutex::new(None));
+        let failure = Arc::new(Mutex::new(None));
+        let pulse = Arc::new(RaftDriverWatchdog::new(stall_timeout(election_timeout)));
+        let mut driver = RaftDriver {
+            broker: Arc::downgrade(broker),
+            store: Arc::clone(&store),
+            inbox: Arc::clone(&inbox),
+            status: Arc::clone(&status),
+            tables: Arc::clone(&tables),
+            to_apply: VecDeque::new(),
+            commit: RaftCommitWatermark::default(),
+            committed,
+            peers: Arc::clone(&peers),
+            configured: config.peers.clone(),
+            transport,
+            id: config.id,
+            member,
+            pulse: Arc::clone(&pulse),
+            room: CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now()),
+            unfit: None,
+            leads: None,
+            active: BTreeSet::new(),
+            register_at: None,
+            base: 0,
+            needed: 0,
+            changed: true,
+        };
+        let told = Arc::clone(&failure);
+        let thread = std::thread::Builder::new()
+            .name("dledger".to_owned())
+            .spawn(move || {
+                let run = std::panic::AssertUnwindSafe(|| driver.run());
+                let reason = match std::panic::catch_unwind(run) {
+                    Ok(Ok(())) => None,
+                    Ok(Err(error)) => Some(store::error_chain(&error)),
+                    Err(_) => Some("the group's thread panicked; see the log".to_owned()),
+                };
+                if let Some(reason) = reason {
+                    tracing::error!(reason, "this member of the dledger group stopped");
+                    *told.lock() = Some(reason);
+                    driver.resign();
+                }
+                driver.inbox.close();
+                driver.transport.stop();
+                driver.pulse.end();
+            })?;
+        let (watched, of) = (Arc::clone(&pulse), Arc::downgrade(broker));
+        let watch = std::thread::Builder::new()
+            .name("dledger-watch".to_owned())
+            .spawn(move || {
+                while !watched.ended_within(WATCH_INTERVAL)
+                    && let Some(broker) = of.upgrade()
+                {
+                    watch(&watched, &broker);
+                }
+            })?;
+        Ok(Self {
+            config,
+            inbox,
+            status,
+            failure,
+            pulse,
+            peers,
+            store,
+            tables,
+            threads: Mutex::new(vec![thread, watch]),
+        })
+    }
+
+    fn ask<T>(&self, event: impl FnOnce(RaftDriverReplySender<T>) -> RaftDriverEvent) -> Option<T> {
+        let (response, answered) = mpsc::sync_channel(1);
+        self.inbox.push(event(response));
+        answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
+    }
+
+    /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is
+    /// `None`.
+    pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftRequestError> {
+        self.ask(|response| RaftDriverEvent::Transfer(to, response))
+            .unwrap_or(Err(RaftRequestError::Busy))
+    }
+
+    /// Asks for one membership change.
+    pub fn change(&self, change: RaftMembershipChange) -> Result<(), RaftRequestError> {
+        self.ask(|response| RaftDriverEvent::Change(change, response))
+            .unwrap_or(Err(RaftRequestError::Busy))
+    }
+
+    /// The state of the member, as last published by its thread.
+    pub fn status(&self) -> Option<RaftStatus> {
+        self.status.lock().clone()
+    }
+
+    /// The response to DLEDGER_STATUS (20101).
+    pub fn report(&self) -> DLedgerStatus {
+        let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+        let mut report = DLedgerStatus {
+            group: self.config.group.clone(),
+            self_id: name_of(self.config.id),
+            commit_offset: long(self.store.confirm_offset()),
+            last_offset: long(self.store.written()),
+            ..DLedgerStatus::default()
+        };
+        let Some(status) = self.status() else {
+            return report;
+        };
+        report.term = long(status.role.term);
+        report.commit_index = long(status.committed);
+        report.applied_index = long(status.applied);
+        report.last_index = long(status.last);
+        report.leader_id = status.role.leader.map(name_of).unwrap_or_default();
+        report.state = match status.role.role {
+            RaftRole::Leading | RaftRole::Elected => DLedgerState::Leader,
+            RaftRole::Seeking => DLedgerState::Candidate,
+            RaftRole::Removed => DLedgerState::Removed,
+            RaftRole::Following if status.conf.learners.contains(&status.id) => {
+                DLedgerState::Learner
+            }
+            RaftRole::Following => DLedgerState::Follower,
+        };
+        let end = |index: u64| self.store.entry_end(index).ok().flatten();
+        let ids = status.conf.voters.iter().chain(&status.conf.learners);
+        for &id in ids {
+            let seen = status.members.iter().find(|m| m.id == id);
+            let (matched, active, sure, may_lead) = match seen {
+                Some(m) => (m.matched, m.active, m.recovered, m.fit),
+                None if id == status.id => {
+                    let sure = status.standing == RaftMemberRecoveryState::Recovered;
+                    (status.persisted, true, sure, status.unfit.is_none())
+                }
+                None => (0, false, false, false),
+            };
+            let flush = self.peers.flush(id).unwrap_or_default();
+            let address = status.conf.addresses.get(&id);
+            let behind = || {
+                let reached = end(matched).unwrap_or(self.store.min_phy_offset());
+                long(self.store.written().saturating_sub(reached))
+            };
+            report.members.push(DLedgerMember {
+                id: name_of(id),
+                address: address.cloned().unwrap_or_default(),
+                match_index: long(matched),
+                recently_active: active,
+                sure,
+                may_lead,
+                flush_disk_type: flush.to_owned(),
+                voter: status.conf.voters.contains(&id),
+                lag_bytes: behind(),
+            });
+        }
+        report
+    }
+
+    /// Why this member is not ready: its group has no leader, or the member has not caught up.
+    pub fn ready(&self) -> Result<(), String> {
+        if let Some(reason) = &*self.failure.lock() {
+            return Err(reason.clone());
+        }
+        if self.pulse.is_stalled() {
+            return Err(
+                "the thread of this dledger member hangs, most likely because of its disk"
+                    .to_owned(),
+            );
+        }
+        match self.status() {
+            None => Err("this member of the dledger group is starting".to_owned()),
+            Some(RaftStatus {
+                unfit: Some(LeaderIneligibility::Stalled),
+                ..
+            }) => Err(LeaderIneligibility::Stalled.to_string()),
+            Some(s) => match (s.role.role, s.standing) {
+                (RaftRole::Seeking | RaftRole::Elected, _) => {
+                    let why = self.peers.config_mismatch();
+                    Err(format!(
+                        "the group has no leader: {} of {} voters are needed{}",
+                        s.conf.voters.len() / 2 + 1,
+                        s.conf.voters.len(),
+                        why.map_or_else(String::new, |why| format!(", and {why}"))
+                    ))
+                }
+                (RaftRole::Removed, _) => Err("this member was removed from its group".to_owned()),
+                (_, RaftMemberRecoveryState::Recovered) => Ok(()),
+                (..) => Err("this member has not caught up with its group".to_owned()),
+            },
+        }
+    }
+
+    /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
+    /// transfers the leadership so that the others need no election. Blocks until that is done or
+    /// `limit` has passed.
+    pub fn retire(&self, limit: Duration) {
+        self.inbox.push(RaftDriverEvent::Retire);
+        let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
+        let alone = |s: &RaftStatus| s.conf.voters.len() < 2;
+        let began = Instant::now();
+        while let Some(status) = self.status().filter(|s| leads(s) && !alone(s)) {
+            let mut others = status.members.iter();
+            let has_successor = others.any(|m| m.voter && m.active && m.recovered && m.fit);
+            let waited = began.elapsed();
+            if waited >= limit || !has_successor && waited >= SUCCESSOR_TIMEOUT {
+                tracing::warn!("the leadership could not be transferred");
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(TICK_MS));
+        }
+    }
+
+    /// Ends the threads of the group and waits for them. Blocks.
+    pub fn stop(&self) {
+        let threads = std::mem::take(&mut *self.threads.lock());
+        self.inbox.push(RaftDriverEvent::Stop);
+        for thread in threads {
+            let _ = thread.join();
+        }
+        self.tables.stop();
+    }
+}
+
+/// The state of a member whose log was restored. It has no votes, and it may lack entries that
+/// other members have restored. So it is like a member with an empty volume: the new group needs
+/// all its members once, and the one with the longest log wins. `None` if the log is empty.
+fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> {
+    let last = store.last_entry();
+    (last.index > 0).then(|| HardState {
+        term: last.term,
+        vote: 0,
+        commit: last.index,
+        standing: RaftMemberRecoveryState::Empty,
+        session: 0,
+        confs: vec![(0, conf.clone())],
+    })
+}
+
+/// While the group's thread hangs, the others elect another leader. So this broker must not stay
+/// master, above all not at the name servers. This runs on a thread of its own, because a disk that
+/// hangs may block any other thread.
+fn watch(pulse: &RaftDriverWatchdog, broker: &BrokerState) {
+    if !pulse.is_stalled() {
+        return;
+    }
+    let mut deposed = pulse.deposed();
+    if broker.node.role.role() != role::ReplicaRole::Master {
+        return;
+    }
+    *deposed = true;
+    tracing::warn!(
+        "the thread of this dledger member hangs, most likely because of its disk: it is no longer treated as leader"
+    );
+    become_undecided(broker);
+    broker.mark_pending_unknown();
+}
+
+fn become_undecided(broker: &BrokerState) {
+    broker.node.role.update(|now| {
+        now.role = role::ReplicaRole::Undecided;
+        now.broker_id = -1;
+    });
+}
+
+struct RaftDriver {
+    broker: Weak<BrokerState>,
+    store: Arc<MessageStore>,
+    inbox: Arc<RaftDriverInbox>,
+    status: Arc<Mutex<Option<RaftStatus>>>,
+    tables: Arc<ReplicatedMetadata>,
+    /// Committed changes of topics and groups that are not applied yet. Clients see nothing behind
+    /// the first of them.
+    to_apply: VecDeque<CommittedMetadataEntry>,
+    /// The end of the committed part of the log.
+    commit: RaftCommitWatermark,
+    /// The position up to which clients see the log.
+    committed: Arc<AtomicU64>,
+    peers: Arc<RaftPeerIdentities>,
+    /// `dLegerPeers`: addresses of members whose address is not in the log.
+    configured: BTreeMap<u64, String>,
+    transport: RaftPeerTransport,
+    id: u64,
+    member: RaftMember<RaftCommitLog, RaftStateFile>,
+    pulse: Arc<RaftDriverWatchdog>,
+    room: CommitLogCapacityMonitor,
+    /// Why this member must not lead, as last logged.
+    unfit: Option<LeaderIneligibility>,
+    /// The term in which this member leads, and whether the broker has become master for it.
+    leads: Option<(u64, bool)>,
+    /// Members from which this leader got a message recently.
+    active: BTreeSet<u64>,
+    register_at: Option<Instant>,
+    base: u64,
+    /// The first entry that retention must keep, as last reported to the store.
+    needed: u64,
+    /// Role or membership have changed since the last published status.
+    changed: bool,
+}
+
+impl RaftDriver {
+    fn run(&mut self) -> Result<(), RaftMemberError> {
+        let tick = Duration::from_millis(TICK_MS);
+        let conf = self.member.status().conf;
+        self.connect(&conf);
+        let mut next = Instant::now() + tick;
+        loop {
+            let events = self.inbox.take(next);
+            for event in events {
+                match event {
+                    RaftDriverEvent::Message(m) => self.member.step(m.message, &m.frames)?,
+                    RaftDriverEvent::Lost(id) => self.member.peer_lost(id),
+                    RaftDriverEvent::TransportFailed => {
+                        let why = "the connections to the other members panicked; see the log";
+                        return Err(RaftMemberError::State(why));
+                    }
+                    RaftDriverEvent::Retire => self.member.retire()?,
+                    RaftDriverEvent::Transfer(to, response) => {
+                        let to = to.or_else(|| self.member.successor());
+                        let done = to.map_or(Err(RaftRequestError::NotLeader), |to| {
+                            self.member.transfer(to)
+                        });
+                        let _ = response.send(done);
+                    }
+                    RaftDriverEvent::Change(change, response) => {
+                        let done = self.member.propose(change)?.map(|_| ());
+                        let _ = response.send(done);
+                    }
+                    RaftDriverEvent::Stop => return Ok(()),
+                }
+                self.process_output()?;
+            }
+            self.member.propose_pending()?;
+            let mut ticks = 0;
+            while next <= Instant::now() && ticks < MAX_TICKS_AT_ONCE {
+                self.look_at_disk();
+                self.member.tick()?;
+                next += tick;
+                ticks += 1;
+            }
+            if ticks == MAX_TICKS_AT_ONCE {
+                next = Instant::now() + tick;
+            }
+            self.process_output()?;
+            self.pulse.beat();
+            self.restore_role()?;
+            let changed = std::mem::take(&mut self.changed);
+            if ticks > 0 {
+                self.compact()?;
+            }
+            if ticks > 0 || changed {
+                let status = self.member.status();
+                if self.leads.is_some() && ticks > 0 {
+                    self.promote(&status)?;
+                    self.reregister(&status);
+                }
+                *self.status.lock() = Some(status);
+            }
+        }
+    }
+
+    /// Writes the log and carries out decisions until there are none left.
+    fn process_output(&mut self) -> Result<(), RaftMemberError> {
+        loop {
+            self.store.drive();
+            if let Some(reason) = self.store.poisoned() {
+                return Err(RaftMemberError::Io(io::Error::other(reason)));
+            }
+            self.publish_committed()?;
+            self.member.persisted()?;
+            let out = self.member.take_output();
+            let again = !out.messages.is_empty() || out.commit.is_some() || out.role.is_some();
+            self.act(out)?;
+            if !again {
+                return Ok(());
+            }
+        }
+    }
+
+    fn act(&mut self, out: RaftOutput) -> Result<(), RaftMemberError> {
+        if let Some(position) = out.cut {
+            self.mark_pending_unknown();
+            self.roll_back_metadata(position);
+        }
+        self.changed |= out.role.is_some() || out.conf.is_some();
+        if let Some(role) = out.role {
+            match role.role {
+                RaftRole::Leading => {
+                    if self.leads.map(|(term, _)| term) != Some(role.term) {
+                        self.leads = Some((role.term, false));
+                    }
+                }
+                _ => self.follow(role.role, role.term, role.leader)?,
+            }
+            tracing::info!(role = ?role.role, term = role.term, leader = ?role.leader, "the group");
+        }
+        if let Some(index) = out.anew {
+            self.to_apply.clear();
+            self.tables.reset(index);
+        }
+        if !out.tables.is_empty() {
+            let log = self.member.log();
+            let committed = |&index: &u64| {
+                let end = log.entry(index)?.end();
+                Some(CommittedMetadataEntry { index, end })
+            };
+            let entries: Option<Vec<CommittedMetadataEntry>> =
+                out.tables.iter().map(committed).collect();
+            let entries =
+                entries.ok_or(RaftMemberError::State("a change of topics cannot be read"))?;
+            self.to_apply.extend(&entries);
+            self.tables.committed(entries);
+        }
+        if let Some(commit) = out.commit {
+            self.commit = commit;
+            self.publish_committed()?;
+        }
+        if let Some(conf) = out.conf {
+            self.connect(&conf);
+        }
+        self.become_master();
+        self.update_master_address();
+        for message in out.messages {
+            let log = self.member.log();
+            let sent = self.transport.send(&message, |bytes| {
+                message.entries.iter().try_for_each(|e| log.read(e, bytes))
+            });
+            let sent = sent.unwrap_or_else(|error| {
+                // Retention has deleted the entries meanwhile, or a read failed. The follower will
+                // learn where the log begins now.
+                tracing::warn!(%error, member = name_of(message.to), "entries were not sent");
+                false
+            });
+            if !sent && !message.entries.is_empty() {
+                self.member.peer_lost(message.to);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes committed messages visible, up to the first change of topics or groups that is not
+    /// applied yet.
+    fn publish_committed(&mut self) -> Result<(), RaftMemberError> {
+        if let Some(reason) = self.tables.failure() {
+            return Err(RaftMemberError::Io(io::Error::other(reason)));
+        }
+        if !self.to_apply.is_empty() {
+            let applied = self.tables.applied();
+            while self.to_apply.front().is_some_and(|c| c.index <= applied) {
+                self.to_apply.pop_front();
+            }
+        }
+        let first = self.to_apply.front();
+        let position = first.map_or(self.commit.position, |c| c.end.min(self.commit.position));
+        if position > self.committed.load(Ordering::Acquire) {
+            self.committed.store(position, Ordering::Release);
+            self.store.advance_confirm(position);
+        }
+        if self.to_apply.is_empty() {
+            self.tables.reached(self.commit.index);
+        }
+        Ok(())
+    }
+
+    /// Takes back the topics and groups whose frames lay at this position or behind it.
+    fn roll_back_metadata(&self, position: u64) {
+        if let Some(broker) = self.broker.upgrade() {
+            self.tables.truncate(&broker, position);
+        }
+    }
+
+    fn connect(&self, conf: &Membership) {
+        let mut peers = BTreeMap::new();
+        for id in conf.voters.iter().chain(&conf.learners) {
+            if let Some(address) = conf.addresses.get(id).or_else(|| self.configured.get(id)) {
+                peers.insert(*id, address.clone());
+            }
+        }
+        if !peers.contains_key(&self.id) {
+            // This member does not belong to the group, or not yet. The configured members know
+            // more.
+            peers = self.configured.clone();
+        }
+        self.transport.set_peers(&peers);
+    }
+
+    /// Answers the sends that are not committed with "outcome unknown".
+    fn mark_pending_unknown(&self) {
+        if let Some(broker) = self.broker.upgrade() {
+            broker.mark_unknown_behind(self.committed.load(Ordering::Acquire));
+        }
+    }
+
+    fn follow(
+        &mut self,
+        role: RaftRole,
+        term: u64,
+        leader: Option<u64>,
+    ) -> Result<(), RaftMemberError> {
+        if self.leads.take().is_some() {
+            self.store.close_gate();
+            self.mark_pending_unknown();
+            self.roll_back_metadata(0);
+        }
+        self.set_non_leader_role(role, term, leader);
+        // This comes last, because it waits for the thread that is writing, which may itself wait
+        // for a disk that hangs.
+        if role != RaftRole::Elected {
+            self.store.follow_log().map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    /// Sets the role of the broker when its member does not lead.
+    fn set_non_leader_role(&self, role: RaftRole, term: u64, leader: Option<u64>) {
+        let Some(broker) = self.broker.upgrade() else {
+            return;
+        };
+        let address = leader.and_then(|id| self.peers.address(id));
+        let id = self.id;
+        broker.node.role.update(|now| {
+            now.term = term.max(1);
+            now.sync = true;
+            match role {
+                RaftRole::Following | RaftRole::Seeking | RaftRole::Elected
+                    if leader.is_some() || now.role != role::ReplicaRole::Undecided =>
+                {
+                    now.role = role::ReplicaRole::Slave;
+                    now.broker_id = i64::try_from(id).unwrap_or(i64::MAX);
+                    now.master = MasterAddress {
+                        address,
+                        ha_address: None,
+                    };
+                }
+                RaftRole::Removed => {
+                    now.role = role::ReplicaRole::Undecided;
+                    now.broker_id = -1;
+                }
+                _ => {}
+            }
+        });
+    }
+
+    /// If the broker lost its role while the thread hung, sets the role that it has now.
+    fn restore_role(&mut self) -> Result<(), RaftMemberError> {
+        if !std::mem::take(&mut *self.pulse.deposed()) {
+            return Ok(());
+        }
+        if let Some((_, told)) = &mut self.leads {
+            *told = false;
+            // It opens again when all that was appended is committed, and so part of the state.
+            self.store.close_gate();
+            self.become_master();
+            return Ok(());
+        }
+        let now = self.member.role();
+        self.follow(now.role, now.term, now.leader)
+    }
+
+    fn look_at_disk(&mut self) {
+        let room = self
+            .room
+            .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
+        self.member.set_has_space(room);
+        let unfit = self.member.ineligibility();
+        if unfit == std::mem::replace(&mut self.unfit, unfit) {
+            return;
+        }
+        self.changed = true;
+        match unfit {
+            Some(why) => tracing::warn!(%why, "this member cannot be leader now"),
+            None => tracing::info!("this member can be leader again"),
+        }
+    }
+
+    /// Makes the broker the master of its group when all messages of earlier leaders are in their
+    /// queues.
+    fn become_master(&mut self) {
+        let Some((term, told)) = self.leads else {
+            return;
+        };
+        if !self.store.gate_is_open() && self.store.open_gate(term).is_err() {
+            // Some of them are not in their queues yet.
+            return;
+        }
+        if told {
+            return;
+        }
+        let Some(broker) = self.broker.upgrade() else {
+            return;
+        };
+        self.leads = Some((term, true));
+        broker.prepare_to_lead();
+        broker.node.role.set(role::ReplicaRoleState {
+            role: role::ReplicaRole::Master,
+            broker_id: 0,
+            sync: true,
+            master: MasterAddress::default(),
+            term,
+        });
+    }
+
+    /// A follower sends offsets that were committed to it to the leader's main address, which the
+    /// leader sends in its greeting.
+    fn update_master_address(&self) {
+        let Some(broker) = self.broker.upgrade() else {
+            return;
+        };
+        let now = broker.node.role.current();
+        if now.role != role::ReplicaRole::Slave || now.master.address.is_some() {
+            return;
+        }
+        let Some(leader) = self.member.role().leader else {
+            return;
+        };
+        if let Some(address) = self.peers.address(leader) {
+            broker.node.role.update(|now| {
+                if now.role == role::ReplicaRole::Slave {
+                    now.master.address = Some(address);
+                }
+            });
+        }
+    }
+
+    /// Lets retention delete entries that are applied and not needed for the metadata. When it has
+    /// deleted some, the member drops old configurations.
+    fn compact(&mut self) -> Result<(), RaftMemberError> {
+        let needed = self
+            .member
+            .compactable()
+            .min(self.tables.first_retained_index());
+        if needed != self.needed {
+            self.needed = needed;
+            if let Err(error) = self.store.allow_deletion_before(needed) {
+                tracing::debug!(%error, "retention waits");
+            }
+        }
+        let base = self.store.compacted_entry().index;
+        if base != self.base {
+            self.base = base;
+            self.member.compacted()?;
+        }
+        Ok(())
+    }
+
+    /// Makes a learner a voter when it has nearly all entries.
+    fn promote(&mut self, status: &RaftStatus) -> Result<(), RaftMemberError> {
+        for learner in status.members.iter().filter(|m| !m.voter) {
+            let id = learner.id;
+            match self.member.propose(RaftMembershipChange::Promote { id })? {
+                Ok(index) => {
+                    tracing::info!(member = name_of(id), index, "a learner became a voter")
+                }
+                Err(why) => {
+                    tracing::trace!(member = name_of(id), %why, "the learner is not a voter yet")
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Registers with the name servers some time after a member came back ([`REGISTER_AFTER`]).
+    fn reregister(&mut self, status: &RaftStatus) {
+        let active: BTreeSet<u64> = status
+            .members
+            .iter()
+            .filter(|m| m.active)
+            .map(|m| m.id)
+            .collect();
+        let now = Instant::now();
+        if !active.is_subset(&self.active) {
+            self.register_at = Some(now + REGISTER_AFTER);
+        }
+        self.active = active;
+        if self.register_at.take_if(|at| *at <= now).is_some()
+            && let Some(broker) = self.broker.upgrade()
+        {
+            broker.node.registrar.register_all();
+        }
+    }
+
+    /// The member cannot continue: its broker still serves pulls, but accepts no sends.
+    fn resign(&mut self) {
+        self.store.close_gate();
+        self.leads = None;
+        self.mark_pending_unknown();
+        self.roll_back_metadata(0);
+        if let Some(broker) = self.broker.upgrade() {
+            become_undecided(&broker);
+        }
+    }
+}

@@ -1,0 +1,488 @@
+//! A master that starts asks its slaves what they have before it serves. It copies back the end of
+//! the log that it lost in a power cut, and the progress of consumers and of waiting messages on a
+//! slave meanwhile. Until then it is not master and not registered. A master that was frozen for so
+//! long that a slave may have acted for it does the same.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use config::broker::BrokerConfig;
+use futures::future::join_all;
+use remoting::RemotingClient;
+use store::{LastShutdown, MessageStore};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::divergence::{self, CommitLogComparison, RemoteCommitLog, blocking};
+use super::peer::{self, HaPeerInfo};
+use super::protocol::HaStreamStart;
+use super::{HaContext, InSyncPolicy, TICK, slave};
+
+/// Content of the file `unsettled` if the volume was empty.
+const VOLUME_LOST: &[u8] = b"volume lost";
+/// A busy machine may stop a process for shorter times than this.
+const MIN_LEASE: Duration = Duration::from_secs(3);
+/// Pause between two rounds of requests.
+const PAUSE: Duration = Duration::from_millis(300);
+/// Limit of the wait for slaves if the master has lost nothing, or is not a synchronous one.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two checks whether a slave has connected.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
+/// Limit for the request to a name server for the members of the group.
+const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all
+/// messages that it acknowledged, but not the offsets that consumers committed to its slaves since
+/// then. And somebody may have restored an older copy of the volume.
+pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleState) -> bool {
+    role.role == ReplicaRole::Master
+        && !config.enable_dleger_commit_log
+        && !config.namesrv_addr.is_empty()
+}
+
+/// Whether acknowledged messages may be missing here. An empty store may be a lost volume.
+pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
+    store.last_shutdown() == LastShutdown::PowerLost
+        || is_empty(store)
+        || marker_path(config).exists()
+}
+
+/// A file in the store's directory that exists from the first suspicion of lost messages until the
+/// master serves. If the broker is stopped in between, its log looks complete at the next start.
+fn marker_path(config: &BrokerConfig) -> PathBuf {
+    Path::new(&config.store_path_root_dir).join("unsettled")
+}
+
+/// Whether the volume was empty when the file was written. Then the metadata was lost, too, even if
+/// a part of the log was copied back since.
+fn is_volume_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
+    is_empty(store) || fs::read(marker_path(config)).is_ok_and(|text| text == VOLUME_LOST)
+}
+
+/// Writes the file if messages may be missing. This comes before anything that could hide the loss.
+pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
+    if !may_have_lost(config, store) {
+        return;
+    }
+    let path = marker_path(config);
+    let lost_all = is_volume_lost(config, store);
+    let noted = || -> io::Result<()> {
+        let mut file = File::create(&path)?;
+        file.write_all(if lost_all { VOLUME_LOST } else { b"" })?;
+        file.sync_all()?;
+        path.parent()
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    };
+    if let Err(error) = noted() {
+        tracing::warn!(path = %path.display(), %error, "a restart will not know that the end of the log may be missing");
+    }
+}
+
+fn is_empty(store: &MessageStore) -> bool {
+    store.written() == store.min_phy_offset()
+}
+
+/// Result of one round of requests.
+#[derive(Debug, Default)]
+struct CatchUpPollResult {
+    /// A name server answered which slaves there are.
+    told: bool,
+    /// Number of registered slaves.
+    slaves: usize,
+    /// Number of slaves that answered.
+    answered: usize,
+    /// Main addresses of the slaves that are our own brokers.
+    native: Vec<String>,
+    /// Main addresses of the stock slaves.
+    stock: Vec<String>,
+    /// Those of our own slaves whose logs have records that this one has replaced by others. Their
+    /// progress would skip these.
+    diverged: Vec<String>,
+    /// Our own slave with the longest log: its main address and its response.
+    furthest: Option<(String, HaPeerInfo)>,
+}
+
+/// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
+/// `empty`: the store is empty.
+fn may_serve(round: &CatchUpPollResult, lost: bool, empty: bool, sync: bool) -> bool {
+    if round.answered > 0 {
+        return true;
+    }
+    match (round.told, round.slaves) {
+        // No slave is registered: either the group is new, or its slaves lost power, too, and are
+        // not up yet.
+        (true, 0) => empty || !(sync && lost),
+        // A slave that does not answer may have messages that are missing here.
+        (true, _) => !lost,
+        (false, _) => false,
+    }
+}
+
+/// Makes this broker master at its start, and again after it was frozen.
+pub(super) async fn run(node: &HaContext) {
+    let broker = &node.broker;
+    let config = &broker.node.settings.raw;
+    let role = ReplicaRoleState::configured(config);
+    if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
+        return;
+    }
+    become_master(node, role.clone(), may_have_lost(config, &broker.store)).await;
+    loop {
+        while broker.state_log.renew_lease(lease(&broker.node.config())) {
+            sleep(TICK).await;
+        }
+        tracing::warn!("this master was frozen: asking its slaves what they have done meanwhile");
+        broker.node.allow_slaves(false);
+        broker.node.role.set(undecided(role.clone()));
+        broker.mark_pending_unknown();
+        become_master(node, role.clone(), false).await;
+    }
+}
+
+/// The role of a master that has not asked its slaves yet.
+pub(super) fn undecided(role: ReplicaRoleState) -> ReplicaRoleState {
+    ReplicaRoleState {
+        role: ReplicaRole::Undecided,
+        broker_id: -1,
+        ..role
+    }
+}
+
+/// How long a master may be frozen before a slave may act for it; `None` if none does.
+fn lease(config: &BrokerConfig) -> Option<Duration> {
+    let timeout = u64::try_from(config.broker_not_active_timeout_millis).unwrap_or(0);
+    (config.enable_slave_acting_master && config.enable_remote_escape)
+        .then(|| Duration::from_millis(timeout).max(MIN_LEASE))
+}
+
+/// Asks the slaves until this broker may serve, then makes it master. `lost`: acknowledged messages
+/// may be missing.
+pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
+    let broker = &node.broker;
+    let config = &broker.node.settings.raw;
+    let empty = is_empty(&broker.store);
+    let volume_lost = is_volume_lost(config, &broker.store);
+    // Whether the metadata of a slave was copied back.
+    let mut tables = false;
+    let patience = if role.sync && lost {
+        Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
+    } else {
+        SHORT_TIMEOUT
+    };
+    let mut begun = Instant::now();
+    let mut said = false;
+    let CatchUpPollResult {
+        native,
+        stock,
+        diverged,
+        ..
+    } = loop {
+        let round = poll_slaves(node).await;
+        let mut problem = match (round.told, round.slaves) {
+            (false, _) => "no name server answered which slaves there are".to_owned(),
+            (true, 0) => "no slave is registered".to_owned(),
+            (true, n) => format!("{} of {n} slaves answer", round.answered),
+        };
+        let mut settled = may_serve(&round, lost, empty, role.sync);
+        // A slave that does not answer yet may have more messages than the others.
+        if role.sync && lost && round.answered < round.slaves && begun.elapsed() < patience {
+            settled = false;
+        }
+        if let Some((address, info)) = &round.furthest
+            && info.confirmed > broker.store.written()
+        {
+            let had = broker.store.written();
+            match recover_log_tail(node, address, info).await {
+                // Another slave may have even more.
+                Ok(bytes) if bytes > 0 => continue,
+                Ok(_) => {}
+                Err(reason) => {
+                    settled = false;
+                    // A part was copied. If the master served now, the slave would cut off the rest
+                    // of its log.
+                    if broker.store.written() > had {
+                        begun = Instant::now();
+                    }
+                    problem = format!("{address} is ahead, but: {reason}");
+                }
+            }
+        }
+        // Without the metadata the master must not serve, because its slaves would copy its empty
+        // state.
+        if settled
+            && lost
+            && !tables
+            && let Some((address, info)) = &round.furthest
+        {
+            match crate::replication::ha::metadata_sync::recover_metadata(
+                broker,
+                &node.client,
+                (address, info),
+                volume_lost,
+            )
+            .await
+            {
+                Ok(()) => tables = true,
+                Err(reason) => {
+                    settled = false;
+                    problem = format!("the tables of {address} cannot be copied: {reason}");
+                }
+            }
+        }
+        let patient = begun.elapsed() < patience;
+        if settled || (!patient && (!role.sync || !lost || config.master_catch_up_go_on)) {
+            if !settled {
+                tracing::warn!(problem, "serving as master without an answer from a slave");
+            }
+            break round;
+        }
+        let mut reason = format!("waiting for a slave before serving as master: {problem}");
+        if !patient {
+            reason += "; the last messages that this synchronous master acknowledged may be on its slaves only: \
+                it does not register until a slave answers, or until you set masterCatchUpGoOn=true";
+            if !std::mem::replace(&mut said, true) {
+                tracing::error!("{reason}");
+            }
+        }
+        broker.node.set_catch_up_reason(Some(reason));
+        sleep(PAUSE).await;
+    };
+    join_all(
+        native
+            .iter()
+            .map(|slave| peer::end_acting(&node.client, broker, slave)),
+    )
+    .await;
+    let mut slaves = [native.as_slice(), &stock].concat();
+    slaves.retain(|slave| !diverged.contains(slave));
+    crate::replication::ha::metadata_sync::recover_offsets(broker, &node.client, &slaves).await;
+    if role.sync && !native.is_empty() {
+        // These slaves are up and know this address. When one of them follows, no send is answered
+        // SLAVE_NOT_AVAILABLE.
+        broker.node.allow_slaves(true);
+        let following = "waiting for a slave to connect";
+        broker.node.set_catch_up_reason(Some(following.to_owned()));
+        for slave in &native {
+            peer::request_follow(&node.client, broker, slave).await;
+        }
+        let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap;
+        let begun = Instant::now();
+        while begun.elapsed() < SHORT_TIMEOUT
+            && !broker.replicas.available(broker.store.written(), max_gap)
+        {
+            sleep(FOLLOW_PAUSE).await;
+        }
+    }
+    broker.node.set_catch_up_reason(None);
+    let _ = fs::remove_file(marker_path(config));
+    tracing::info!(end = broker.store.written(), "serving as master");
+    broker.prepare_to_lead();
+    // Slaves give up their own progress as soon as they see this role.
+    broker.state_log.tick();
+    broker.node.role.set(role);
+}
+
+/// The slaves that any name server lists: broker ids by address for clients. `None` if none answers.
+pub(super) async fn registered_slaves(
+    broker: &BrokerState,
+    client: RemotingClient,
+) -> Option<BTreeMap<String, i64>> {
+    let config = broker.node.config();
+    let admin = AdminClient::new(client, config.namesrv_addr.clone()).with_timeout(NAMESRV_TIMEOUT);
+    let name_servers = admin.name_server_addresses().await.ok()?;
+    let name_servers = Vec::from_iter(name_servers.iter().map(ToString::to_string));
+    let mut calls = Vec::new();
+    for name_server in &name_servers {
+        calls.push(admin.cluster_info_of(name_server));
+    }
+    let mut slaves: Option<BTreeMap<String, i64>> = None;
+    for cluster in join_all(calls).await.into_iter().flatten() {
+        let group = cluster.broker_addr_table.get(&config.broker_name);
+        let members = group.into_iter().flat_map(|group| &group.broker_addrs);
+        let others = members.filter(|(id, address)| **id > 0 && **address != broker.node.address());
+        slaves
+            .get_or_insert_default()
+            .extend(others.map(|(id, address)| (address.clone(), *id)));
+    }
+    slaves
+}
+
+/// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
+async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
+    let mut round = CatchUpPollResult::default();
+    let Some(slaves) = registered_slaves(&node.broker, node.name_servers.clone()).await else {
+        return round;
+    };
+    (round.told, round.slaves) = (true, slaves.len());
+    // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
+    let mut asked = JoinSet::new();
+    for address in slaves.into_keys() {
+        // Name servers return addresses for clients, which may be unreachable from here.
+        let for_brokers = node.broker.replicas.address_for_brokers(&address);
+        let address = for_brokers.unwrap_or(address);
+        let client = node.client.clone();
+        asked.spawn(async move {
+            let response = peer::fetch_peer_info(&client, &address).await;
+            (address, response)
+        });
+    }
+    while let Some(answered) = asked.join_next().await {
+        let Ok((address, response)) = answered else {
+            continue;
+        };
+        match response {
+            // A stock slave cannot return messages. It is enough that it answers.
+            Ok(None) => {
+                round.answered += 1;
+                round.stock.push(address);
+            }
+            Ok(Some(info)) => {
+                round.answered += 1;
+                round.native.push(address.clone());
+                if has_diverged(node, &address, &info).await {
+                    round.diverged.push(address);
+                    continue;
+                }
+                let ahead = round
+                    .furthest
+                    .as_ref()
+                    .is_none_or(|(_, other)| info.confirmed > other.confirmed);
+                if ahead {
+                    round.furthest = Some((address, info));
+                }
+            }
+            Err(reason) => tracing::warn!(address, reason, "a slave does not answer"),
+        }
+    }
+    round
+}
+
+/// Whether both logs have records, and neither is known to continue the other.
+async fn has_diverged(node: &HaContext, address: &str, info: &HaPeerInfo) -> bool {
+    let store = &node.broker.store;
+    let other = RemoteCommitLog {
+        client: &node.client,
+        address,
+    };
+    info.segment_size == store.segment_size()
+        && !is_empty(store)
+        && !info.is_empty()
+        && matches!(
+            divergence::compare(store, &other, info).await,
+            Ok(CommitLogComparison::Until(_) | CommitLogComparison::Nothing)
+        )
+}
+
+/// Whether the log of a slave continues this one. An empty log is moved to where the slave's
+/// begins.
+pub(super) async fn prepare_recovery(
+    node: &HaContext,
+    address: &str,
+    info: &HaPeerInfo,
+) -> Result<bool, String> {
+    let store = &node.broker.store;
+    if info.segment_size != store.segment_size() {
+        return Err(format!(
+            "its log files have {} bytes, and ours have {}",
+            info.segment_size,
+            store.segment_size()
+        ));
+    }
+    if is_empty(store) {
+        slave::begin_at(store, info.min).await?;
+    } else {
+        let other = RemoteCommitLog {
+            client: &node.client,
+            address,
+        };
+        let compared = divergence::compare(store, &other, info).await?;
+        if compared != CommitLogComparison::Same {
+            // The master's log is the valid one. The slave will cut off its own from where they
+            // differ.
+            tracing::warn!(
+                address,
+                ?compared,
+                "the log of a slave differs from its master's log"
+            );
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Copies what a slave has beyond the end of this log. Returns the number of bytes.
+async fn recover_log_tail(
+    node: &HaContext,
+    address: &str,
+    info: &HaPeerInfo,
+) -> Result<u64, String> {
+    let store = &node.broker.store;
+    if !prepare_recovery(node, address, info).await? {
+        return Ok(0);
+    }
+    let from = store.written();
+    tracing::warn!(
+        address,
+        from,
+        to = info.confirmed,
+        "copying missing messages back from a slave"
+    );
+    let mut stream = slave::connect(node, &info.ha_address, true).await?;
+    let copied = slave::copy(
+        node,
+        &mut stream,
+        HaStreamStart::Exactly(from),
+        Some(info.confirmed),
+    )
+    .await;
+    // Only complete messages are kept.
+    let whole = store.confirm_offset();
+    if whole < store.written() {
+        let cutting = std::sync::Arc::clone(store);
+        blocking(move || cutting.truncate_to(whole))
+            .await?
+            .map_err(|error| error.to_string())?;
+    }
+    let bytes = store.written().saturating_sub(from);
+    match copied {
+        Ok(()) if store.written() >= info.confirmed => Ok(bytes),
+        Ok(()) => Err("it closed the connection".to_owned()),
+        Err(reason) => Err(reason),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_may_serve_after_a_round() {
+        let round = |told, slaves, answered| CatchUpPollResult {
+            told,
+            slaves,
+            answered,
+            ..CatchUpPollResult::default()
+        };
+        for (round, lost, empty, sync, settled) in [
+            (round(true, 0, 0), false, false, true, true),
+            (round(true, 0, 0), true, false, true, false),
+            (round(true, 0, 0), true, true, true, true),
+            (round(true, 0, 0), true, false, false, true),
+            (round(true, 1, 0), false, false, true, true),
+            (round(true, 1, 0), true, false, true, false),
+            (round(true, 1, 0), true, true, true, false),
+            (round(true, 1, 0), true, false, false, false),
+            (round(true, 2, 1), true, false, true, true),
+            (round(false, 0, 0), false, false, true, false),
+        ] {
+            let found = may_serve(&round, lost, empty, sync);
+            assert_eq!(found, settled, "{round:?} {lost} {empty} {sync}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The member's heartbeats to the controller.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use broker_core::node::BrokerLifecyclePhase;
+use controller::HEARTBEAT_INTERVAL;
+use protocol::controller::{MemberHeartbeatResponse, MemberReport};
+use protocol::{RemotingCommand, request_code, response_code};
+use remoting::{InvokeError, LogThrottle};
+use tokio::time::timeout;
+
+use super::Failover;
+use crate::replication::log_health::{CommitLogCapacityMonitor, CommitLogHealthSample};
+
+/// Shorter outages are not logged: the name servers elect their leader in less.
+const QUIET_OUTAGE: Duration = Duration::from_secs(10);
+
+/// Sends heartbeats until the broker stops: in intervals, and at once after an event.
+pub(super) async fn run(failover: &Failover) {
+    let broker = &failover.broker;
+    let (store, clock) = (&broker.store, &broker.node.clock);
+    let mut health = CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now());
+    let (mut leader, mut outage) = (0, LogThrottle::default());
+    let mut answered_at = clock.monotonic();
+    loop {
+        let may_lead = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
+            && broker.node.phase() as u8 <= BrokerLifecyclePhase::Running as u8;
+        let replicas = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
+        let (log, sent_at) = (store.min_phy_offset()..store.written(), clock.monotonic());
+        let report = failover.member().report(log, replicas, may_lead, sent_at);
+        failover.refresh();
+        match send(failover, &mut leader, &report).await {
+            Ok(response) => {
+                answered_at = clock.monotonic();
+                if let Some(after) = outage.record_success(Instant::now()) {
+                    tracing::info!(?after, "the controller answers again");
+                }
+                let keeps_master = !may_lead && response.successor.is_none();
+                (failover.member()).accept(&report, response, sent_at, answered_at);
+                failover.shared().set_controller_contact(Ok(answered_at));
+                failover
+                    .has_no_successor
+                    .store(keeps_master, Ordering::Release);
+            }
+            Err(reason) => {
+                if clock.monotonic() - answered_at > QUIET_OUTAGE
+                    && outage.record_failure(Instant::now(), &reason)
+                {
+                    tracing::warn!(reason, "no master can be elected without the controller");
+                }
+                failover.shared().set_controller_contact(Err(reason));
+                failover
+                    .has_no_successor
+                    .store(!may_lead, Ordering::Release);
+            }
+        }
+        failover.refresh();
+        let _ = timeout(HEARTBEAT_INTERVAL, failover.wants_heartbeat.notified()).await;
+    }
+}
+
+/// Tries each name server once, beginning with the last known leader.
+async fn send(
+    failover: &Failover,
+    leader: &mut usize,
+    report: &MemberReport,
+) -> Result<MemberHeartbeatResponse, String> {
+    let (addresses, client) = (&failover.controllers, &failover.client);
+    // A response may wait for a commit. The rest of the time is for another name server.
+    let limit = failover.broker.node.settings.election_timeout.duration() / 2;
+    let mut reason = "the name servers have no leader: a majority of them must run".to_owned();
+    for _ in addresses {
+        let address = &addresses[*leader];
+        let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
+        let request = request.json_body(report);
+        match client.invoke(address, request, limit).await {
+            Ok(response) if response.is_success() => {
+                return serde_json::from_slice(&response.body)
+                    .map_err(|error| format!("cannot read the response of {address}: {error}"));
+            }
+            Ok(response) if response.code == response_code::CONTROLLER_NOT_LEADER => {}
+            Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => {
+                reason = format!(
+                    "{address} is not a controller of RocketCluster: controllerAddr must have the ports in controllerDLegerPeers of our name servers"
+                );
+            }
+            Ok(response) => {
+                let remark = response.remark.unwrap_or_default();
+                return Err(format!("{address} refuses the heartbeat: {remark}"));
+            }
+            Err(error) => {
+                if matches!(error, InvokeError::Timeout(..)) {
+                    // Its name may have another address now.
+                    client.disconnect(address);
+                }
+                if addresses.len() == 1 {
+                    reason = error.to_string();
+                }
+            }
+        }
+        *leader = (*leader + 1) % addresses.len();
+    }
+    Err(reason)
+}

@@ -1,0 +1,897 @@
+//! A slave's copies of its master's metadata, and its knowledge whether the master answers.
+//!
+//! A master of ours logs its state ([`broker_core::state_log`]), and the slave asks it only for its
+//! users. Other masters are polled, as by upstream's `SlaveSynchronize`: for topics (21), groups
+//! (201), consumer offsets (43), delay offsets (45), timers (60) and request modes (402). They are
+//! asked for topics at once when the log contains a message of an unknown topic. In a dledger group
+//! topics, groups and users are Raft entries ([`broker_core::metadata::committer`]).
+//!
+//! This has a thread of its own, separate from replication. All requests use one connection to the
+//! master's main port; when it closes, the slave knows at once that its master is gone.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::delay::timers::PeerTimerProgress;
+use broker_core::metadata::merge::OffsetTable;
+use broker_core::metadata::offset::{SlaveOffsetCommit, split_key};
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, check_attributes};
+use broker_core::metadata::users::UserTable;
+use broker_core::node::role::ReplicaRole;
+use protocol::body::{
+    ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
+    MessageRequestModeSerializeWrapper, SubscriptionGroupWrapper, TopicConfigSerializeWrapper,
+};
+use protocol::{RemotingCommand, json, request_code, response_code};
+use remoting::{LogThrottle, RemotingClient};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::replication::ha::peer::{self, HaPeerInfo};
+use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
+
+/// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind
+/// this one, because all offsets together may not fit into one frame. The response says where to
+/// continue.
+pub(crate) const OFFSETS_AFTER: &str = "offsetsAfter";
+
+/// A field of request 15 and of the response to 43 that upstream does not know: the
+/// [`broker_core::state_log::StateLog::read_position`] of a slave that hands offsets back.
+pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
+
+/// A field of the response to request 45 that upstream does not know: all messages that count as
+/// delivered lie below this position of the log.
+pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
+
+/// Asks one of our masters for its users, with a code that upstream does not use.
+pub(crate) const ALL_USERS: i32 = 21_004;
+/// Fields of this request: the version that the slave has, and the name behind which the response
+/// begins.
+pub(crate) const KNOWN_VERSION: &str = "knownVersion";
+pub(crate) const USERS_AFTER: &str = "usersAfter";
+
+/// Limit for one response of the master.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Topics and groups rarely change and their metadata is large, so only each third round asks for
+/// them.
+const METADATA_SYNC_ROUNDS: u32 = 3;
+/// Pause before the master is asked for unknown topics, so that many new topics cause only one
+/// request.
+const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
+/// A slave with messages waits this long for the comparison of its log with the master's before it
+/// copies metadata.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limit of the wait of a starting master for the offsets of its slaves.
+const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
+const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
+/// How long a round waits until this log has what the master's had at its beginning.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// After this many failed rounds the slave asks the name servers again for its master.
+const FAILURES_BEFORE_LOOKUP: u32 = 3;
+/// Limit of offsets that are sent to the master in one round; the rest follows in the next round.
+const MAX_OWN_COMMITS: usize = 500;
+
+/// Starts the thread, which copies while the broker is a slave. `stop` ends it.
+pub(crate) fn start(
+    broker: &Arc<BrokerState>,
+    stop: CancellationToken,
+) -> std::io::Result<std::thread::JoinHandle<()>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let broker = Arc::clone(broker);
+    std::thread::Builder::new()
+        .name("slave-metadata".to_owned())
+        .spawn(move || {
+            runtime.block_on(async move {
+                tokio::select! {
+                    () = stop.cancelled() => {}
+                    () = SlaveSynchronizer::new(broker).run() => {}
+                }
+            });
+        })
+}
+
+struct SlaveSynchronizer {
+    broker: Arc<BrokerState>,
+    client: RemotingClient,
+    /// Address for requests to the master.
+    master: String,
+    /// The consumer offsets of the master's last response; empty after the master was away.
+    seen: Option<OffsetTable>,
+    /// Offsets of delayed messages that cannot be used yet, and the position that the log must
+    /// reach.
+    delays: Option<(u64, DelayOffsetSerializeWrapper)>,
+    /// Topics that the master does not know either. They are not asked for again until its table
+    /// changes or the next round.
+    absent: HashSet<Box<str>>,
+    /// The master did not give its users.
+    knows_no_users: bool,
+}
+
+impl SlaveSynchronizer {
+    fn new(broker: Arc<BrokerState>) -> Self {
+        Self {
+            client: broker.node.client(),
+            broker,
+            master: String::new(),
+            seen: None,
+            delays: None,
+            absent: HashSet::new(),
+            knows_no_users: false,
+        }
+    }
+
+    async fn run(mut self) {
+        let mut roles = self.broker.node.role.subscribe();
+        loop {
+            let role = Arc::clone(&roles.borrow_and_update());
+            match &role.master.address {
+                Some(master) if role.role == ReplicaRole::Slave => {
+                    let (broker, master) = (Arc::clone(&self.broker), master.clone());
+                    let elsewhere = async {
+                        loop {
+                            if roles.changed().await.is_err() {
+                                std::future::pending::<()>().await;
+                            }
+                            let now = roles.borrow_and_update();
+                            if now.role != ReplicaRole::Slave
+                                || now.master.address.as_deref() != Some(&*master)
+                            {
+                                return;
+                            }
+                        }
+                    };
+                    tokio::select! {
+                        () = self.follow(&master) => {}
+                        () = elsewhere => roles.mark_changed(),
+                    }
+                    broker.copies.set_master_connection(None);
+                    self.client.disconnect(&self.master);
+                    self.seen = None;
+                    self.delays = None;
+                }
+                _ => {}
+            }
+            if roles.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Copies in rounds from one master until the caller ends it. `told` is the master's address
+    /// according to the name servers.
+    async fn follow(&mut self, told: &str) {
+        let mut round: u32 = 0;
+        let mut failed: u32 = 0;
+        let mut outage = LogThrottle::default();
+        loop {
+            let begun = Instant::now();
+            if round == 0 {
+                self.master = peer::main_address(&self.client, &self.broker, told).await;
+            }
+            let master = self.master.clone();
+            match self
+                .round(&master, round.is_multiple_of(METADATA_SYNC_ROUNDS))
+                .await
+            {
+                Ok(()) => {
+                    if let Some(after) = outage.record_success(std::time::Instant::now()) {
+                        tracing::info!(master, ?after, "the master answers again");
+                    }
+                    failed = 0;
+                    round = round.wrapping_add(1);
+                }
+                Err(error) => {
+                    if outage.record_failure(std::time::Instant::now(), &error) {
+                        tracing::warn!(
+                            "cannot copy topics, groups and offsets from the master {master}: {error}. This slave tries again every second. Check that it can reach this address, which the master registered (brokerIP1)"
+                        );
+                    }
+                    self.lost();
+                    failed += 1;
+                    // The master may have another address now.
+                    if failed.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
+                        self.broker.node.registrar.register_all();
+                    }
+                    round = 0;
+                }
+            }
+            let every = self.broker.node.config().slave_sync_interval_ms;
+            let next = begun + Duration::from_millis(u64::try_from(every).unwrap_or(0));
+            self.wait_next_round(&master, next).await;
+        }
+    }
+
+    fn lost(&mut self) {
+        self.broker.copies.set_master_connection(None);
+        self.seen = None;
+        self.delays = None;
+        self.absent.clear();
+    }
+
+    /// Waits for the next round. Meanwhile it copies topics at once when the log contains an
+    /// unknown one.
+    async fn wait_next_round(&mut self, master: &str, until: Instant) {
+        let broker = Arc::clone(&self.broker);
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep_until(until) => return,
+                () = broker.copies.wanted.notified() => {}
+            }
+            tokio::time::sleep(UNKNOWN_TOPICS_INTERVAL).await;
+            if self.has_unknown() && self.unknown_topics(master).await.is_err() {
+                self.lost();
+                return;
+            }
+        }
+    }
+
+    /// Removes topics from the unknown ones that are known now, or that the master does not know
+    /// either. Returns whether any are left.
+    fn has_unknown(&self) -> bool {
+        let table = self.broker.metadata.topics.table();
+        let mut unknown = self.broker.copies.unknown.lock();
+        unknown.retain(|topic| table.get(topic).is_none() && !self.absent.contains(topic));
+        !unknown.is_empty()
+    }
+
+    async fn unknown_topics(&mut self, master: &str) -> Result<(), String> {
+        // Topics that become unknown while the response is on its way need another request.
+        let unknown = std::mem::take(&mut *self.broker.copies.unknown.lock());
+        let log = Arc::clone(&self.broker.state_log);
+        log.tick();
+        if log.is_attached() {
+            return Ok(());
+        }
+        let state_log_end = log.end_offset();
+        self.may_copy(master).await?;
+        let topics = self.fetch_topics(master).await?;
+        log.detach(state_log_end, || self.copy_tables(topics, None));
+        let table = self.broker.metadata.topics.table();
+        let (known, absent): (Vec<_>, Vec<_>) =
+            unknown.into_iter().partition(|t| table.get(t).is_some());
+        if !known.is_empty() {
+            tracing::info!(topics = ?known, "found new topics in the log and copied them from the master");
+        }
+        self.absent.extend(absent);
+        Ok(())
+    }
+
+    /// Refuses to copy from a master that is not serving yet: it may have lost its metadata, and
+    /// copies it back from this slave. Also refuses a master whose log does not fit this one.
+    /// Returns what a master of ours says about itself.
+    async fn may_copy(&self, master: &str) -> Result<Option<HaPeerInfo>, String> {
+        let broker = &self.broker;
+        let info = peer::fetch_peer_info(&self.client, master).await?;
+        if info.as_ref().is_some_and(HaPeerInfo::is_undecided) {
+            return Err(format!("{master} does not serve as master yet"));
+        }
+        if broker.node.settings.raw.enable_dleger_commit_log {
+            return Ok(info);
+        }
+        let holds = broker.store.written() > broker.store.min_phy_offset();
+        let until = Instant::now() + COMPARISON_TIMEOUT;
+        while holds && broker.link.status().refused.is_none() && Instant::now() < until {
+            tokio::time::sleep(COMPARISON_PAUSE).await;
+        }
+        match broker.link.status().refused {
+            Some(true) => Err(format!(
+                "the log of {master} has nothing in common with this slave's log"
+            )),
+            _ => Ok(info),
+        }
+    }
+
+    async fn round(&mut self, master: &str, tables: bool) -> Result<(), String> {
+        let state_log_end = self.broker.state_log.end_offset();
+        let info = self.may_copy(master).await?;
+        if tables && !self.broker.metadata.agreement.is_shared() {
+            self.absent.clear();
+            self.users(master).await?;
+        }
+        let follows_log = match info.filter(HaPeerInfo::logs_state) {
+            Some(info) => self.follow_state_log(master, &info).await?,
+            None => false,
+        };
+        if !follows_log {
+            self.poll_state(master, state_log_end, tables).await?;
+        }
+        let broker = &self.broker;
+        if !broker.acting.is_acting() {
+            broker.half_messages.forget_escaped();
+        }
+        let connection = self.client.connection(master).await;
+        broker.copies.set_master_connection(connection.ok());
+        broker.copies.record_sync(broker.node.clock.now_ms());
+        Ok(())
+    }
+
+    /// The master's topics, if their version differs from that of this slave.
+    async fn fetch_topics(
+        &self,
+        master: &str,
+    ) -> Result<Option<TopicConfigSerializeWrapper>, String> {
+        let known = *self.broker.metadata.topics.table().version();
+        let admin = admin(&self.client);
+        let table = admin.changed_topic_configs(master, Some(known)).await;
+        let table = table.map_err(|e| e.to_string())?;
+        // A slave with an incomplete copy must not look as if it could replace its master.
+        let mut topics = table.iter().flat_map(|t| t.topic_config_table.values());
+        topics.try_for_each(check_attributes)?;
+        Ok(table)
+    }
+
+    /// The same for its groups.
+    async fn fetch_groups(&self, master: &str) -> Result<Option<SubscriptionGroupWrapper>, String> {
+        let known = self.broker.metadata.groups.data_version();
+        let admin = admin(&self.client);
+        let groups = admin.changed_subscription_groups(master, Some(known)).await;
+        groups.map_err(|e| e.to_string())
+    }
+
+    fn copy_tables(
+        &self,
+        topics: Option<TopicConfigSerializeWrapper>,
+        groups: Option<SubscriptionGroupWrapper>,
+    ) {
+        let metadata = &self.broker.metadata;
+        if let Some(table) = topics {
+            let (version, topics) = (table.data_version, table.topic_config_table);
+            metadata.topics.sync_from_master(version, topics);
+        }
+        if let Some(groups) = groups {
+            metadata.groups.sync_from_master(groups);
+        }
+    }
+
+    async fn users(&mut self, master: &str) -> Result<(), String> {
+        let known = self.broker.metadata.users.data_version();
+        match fetch_users(&self.broker, &self.client, master, Some(known)).await? {
+            UserSyncResponse::Same => {}
+            UserSyncResponse::Table(table) => self.broker.metadata.users.sync_from_master(table),
+            UserSyncResponse::Withheld(reason) => {
+                if !std::mem::replace(&mut self.knows_no_users, true) {
+                    tracing::warn!(
+                        master,
+                        "users are not copied from the master: {reason}. Master and slaves need the same innerClientAuthenticationCredentials"
+                    );
+                }
+                return Ok(());
+            }
+        }
+        self.knows_no_users = false;
+        Ok(())
+    }
+
+    /// Lets the state follow from the log, like the master's, and hands back what was committed
+    /// here. Returns false if this log began behind the master's newest snapshot.
+    async fn follow_state_log(&mut self, master: &str, info: &HaPeerInfo) -> Result<bool, String> {
+        let broker = Arc::clone(&self.broker);
+        (self.seen, self.delays) = (None, None);
+        // A master that is still starting has not logged what it took from this slave.
+        let is_starting = info.broker_id != 0;
+        if is_starting || broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
+            return Ok(true);
+        }
+        // An older part of the log may lack what the master took from this slave, or a reset that
+        // ends a commit.
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        while broker.store.confirm_offset() < info.confirmed {
+            if Instant::now() >= until {
+                return Ok(true);
+            }
+            tokio::time::sleep(COMPARISON_PAUSE).await;
+        }
+        if !broker.state_log.attach() {
+            return Ok(false);
+        }
+        push_commits_to_master(&broker, &self.client, master, &mut OffsetTable::new()).await?;
+        Ok(true)
+    }
+
+    /// Copies the state from a master that does not log it. `tables`: also what rarely changes.
+    async fn poll_state(
+        &mut self,
+        master: &str,
+        state_log_end: i64,
+        tables: bool,
+    ) -> Result<(), String> {
+        let broker = Arc::clone(&self.broker);
+        let (mut topics, mut groups) = (None, None);
+        if tables && !broker.metadata.agreement.is_shared() {
+            topics = self.fetch_topics(master).await?;
+            groups = self.fetch_groups(master).await?;
+        }
+        let offsets = offsets_of(&self.client, master).await?.table;
+        let delays = delays_of(&self.client, master).await?;
+        let timers = fetch_timer_progress(&broker, &self.client, master, true).await;
+        let modes = if tables {
+            fetch_request_modes(&self.client, master).await?
+        } else {
+            None
+        };
+        broker.state_log.detach(state_log_end, || {
+            self.copy_tables(topics, groups);
+            let metadata = &broker.metadata;
+            metadata
+                .offsets
+                .sync_from_master(self.seen.as_ref(), &offsets);
+            self.seen = Some(offsets.offset_table);
+            self.copy_delays(delays);
+            if let Some(timers) = timers {
+                broker.timers.apply_peer_progress(timers);
+            }
+            if let Some(modes) = modes {
+                metadata.request_modes.sync_from_master(modes);
+            }
+        });
+        match &mut self.seen {
+            Some(seen) => push_commits_to_master(&broker, &self.client, master, seen).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The offsets are used only when the log of this slave contains the delivered messages.
+    /// Otherwise these would be lost together with the master.
+    fn copy_delays(&mut self, told: Option<(u64, DelayOffsetSerializeWrapper)>) {
+        let confirmed = self.broker.store.confirm_offset();
+        let holds = |delays: &(u64, _)| delays.0 <= confirmed;
+        if let Some((_, body)) = self.delays.take_if(|delays| holds(delays)) {
+            self.broker.schedule.sync_from_master(body);
+        }
+        match told {
+            Some(told) if holds(&told) => {
+                self.delays = None;
+                self.broker.schedule.sync_from_master(told.1);
+            }
+            // Under load this log is always slightly behind, so an older response is kept until it
+            // can be used.
+            told => self.delays = self.delays.take().or(told),
+        }
+    }
+}
+
+/// One round of a simulated slave.
+#[cfg(test)]
+pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), String> {
+    let mut synchronizer = SlaveSynchronizer {
+        client: node.client.clone(),
+        ..SlaveSynchronizer::new(Arc::clone(&node.broker))
+    };
+    synchronizer.round(master, true).await
+}
+
+/// Sends the master the offsets that consumers committed to this slave while the master was away,
+/// with the request that consumers use (15). A master of ours has already asked for them before it
+/// served; a stock master does not ask.
+async fn push_commits_to_master(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    master: &str,
+    seen: &mut OffsetTable,
+) -> Result<(), String> {
+    let position = broker.state_log.read_position().to_string();
+    for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
+        let SlaveOffsetCommit {
+            group,
+            topic,
+            queue_id,
+            offset,
+        } = commit;
+        // This metadata is a copy of the master's, and the master refuses offsets of unknown topics
+        // and groups.
+        if broker.metadata.groups.find(&group).is_none()
+            || broker.metadata.topics.get(&topic).is_none()
+        {
+            continue;
+        }
+        let request = RemotingCommand::request(request_code::UPDATE_CONSUMER_OFFSET)
+            .for_physical_queue()
+            .with_ext("consumerGroup", &group)
+            .with_ext("topic", &topic)
+            .with_ext("queueId", queue_id.to_string())
+            .with_ext("commitOffset", offset.to_string())
+            .with_ext(STATE_LOG_POSITION, &position);
+        let response = client.invoke(master, request, CALL_TIMEOUT).await;
+        let response = response.map_err(|e| e.to_string())?;
+        if response.code == response_code::SUCCESS {
+            tracing::info!(
+                group,
+                topic,
+                queue_id,
+                offset,
+                "sent the master an offset that was committed to this slave"
+            );
+            // The master's next response then contains nothing new for this queue, and does not
+            // overwrite later commits to this slave.
+            let queues = seen.entry(format!("{topic}@{group}")).or_default();
+            queues.insert(queue_id, offset);
+        } else {
+            tracing::debug!(
+                group,
+                topic,
+                code = response.code,
+                "the master refused an offset"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The progress of a slave: how far consumers have read, and which waiting messages are delivered.
+struct SlaveDeliveryProgress {
+    slave: String,
+    offsets: Result<PeerConsumerOffsets, String>,
+    delays: Result<Option<(u64, DelayOffsetSerializeWrapper)>, String>,
+    timers: Option<PeerTimerProgress>,
+}
+
+/// Asks all of these slaves at the same time.
+async fn fetch_progress(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) -> Vec<SlaveDeliveryProgress> {
+    let mut asked = JoinSet::new();
+    for slave in slaves {
+        let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
+        asked.spawn(async move {
+            let both = async {
+                let offsets = offsets_of(&client, &slave).await;
+                let info = peer::fetch_peer_info(&client, &slave).await.ok().flatten();
+                if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
+                    // It has not acted for the master, so it knows no more than the log.
+                    return (offsets, Ok(None), None);
+                }
+                let timers = fetch_timer_progress(&broker, &client, &slave, false).await;
+                (offsets, delays_of(&client, &slave).await, timers)
+            };
+            let (offsets, delays, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, both)
+                .await
+                .unwrap_or_else(|_| (Err("no answer in time".to_owned()), Ok(None), None));
+            SlaveDeliveryProgress {
+                slave,
+                offsets,
+                delays,
+                timers,
+            }
+        });
+    }
+    let mut responses = Vec::new();
+    while let Some(response) = asked.join_next().await {
+        responses.extend(response.ok());
+    }
+    responses
+}
+
+/// Copies the offsets of consumers and delay levels and the progress of timers from the slaves,
+/// before the master serves. A slave that does not answer in time sends its consumers' offsets when
+/// it follows again.
+pub(crate) async fn recover_offsets(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) {
+    broker.state_log.tick();
+    let mut tables = Vec::new();
+    for response in fetch_progress(broker, client, slaves).await {
+        let SlaveDeliveryProgress {
+            slave,
+            offsets,
+            delays,
+            timers,
+        } = response;
+        if let Some(timers) = timers {
+            broker.timers.apply_peer_progress(timers);
+        }
+        match offsets {
+            Ok(offsets) => tables.push(offsets),
+            Err(error) => tracing::warn!(
+                slave,
+                error,
+                "a slave did not return its consumer offsets; serving without them"
+            ),
+        }
+        match delays {
+            Ok(Some((_, delays))) => broker.schedule.recover_from_slave(delays),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(
+                slave,
+                error,
+                "a slave did not return the offsets of its delay levels"
+            ),
+        }
+    }
+    if !tables.is_empty() {
+        merge_offsets(broker, tables);
+        broker.metadata.offsets.persist(&broker.metadata.saver);
+    }
+}
+
+/// Takes the consumer offsets of slaves. If one of them has moved the offset of the half messages,
+/// it has sent the open ones to another master. A slave that has missed a deletion or a reset sends
+/// its consumers' offsets when it has caught up.
+fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
+    let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
+    let usable = |mut slave: PeerConsumerOffsets| {
+        let position = slave.state_log_position;
+        if position.is_some_and(|position| broker.state_log.is_stale(position)) {
+            slave.table.offset_table.retain(|key, _| *key == half_key);
+        }
+        slave.table
+    };
+    let tables: Vec<_> = slaves.into_iter().map(usable).collect();
+    let offsets = &broker.metadata.offsets;
+    let half = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
+    let before = half().unwrap_or(0);
+    offsets.recover_from_slaves(&tables, broker.state_log.is_attached());
+    let after = half().unwrap_or(0);
+    if after > before {
+        broker.half_messages.record_escaped(before..after);
+    }
+}
+
+/// Copies the progress of other slaves, before this slave acts for the master. One of them may have
+/// acted before.
+pub(crate) async fn merge_slave_progress(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) {
+    // What this slave delivers from now on is in no log.
+    broker
+        .state_log
+        .detach(broker.state_log.end_offset(), || {});
+    for response in fetch_progress(broker, client, slaves).await {
+        if let Some(timers) = response.timers {
+            broker.timers.apply_peer_progress(timers);
+        }
+        if let Ok(Some((_, delays))) = response.delays {
+            broker.schedule.recover_from_slave(delays);
+        }
+        let Ok(offsets) = response.offsets.map(|offsets| offsets.table) else {
+            continue;
+        };
+        // Only these offsets may be newer than those of this slave.
+        for (key, queues) in offsets.slave_commit_table.unwrap_or_default() {
+            let Some((topic, group)) = split_key(&key) else {
+                continue;
+            };
+            for queue in queues.keys() {
+                let told = offsets
+                    .offset_table
+                    .get(&key)
+                    .and_then(|all| all.get(queue));
+                let own = broker.metadata.offsets.query(group, topic, *queue);
+                if let Some(told) = told.filter(|told| own.is_none_or(|own| own < **told)) {
+                    broker.metadata.offsets.commit(group, topic, *queue, *told);
+                }
+            }
+        }
+    }
+}
+
+/// Copies the metadata of a slave back to a master that may have lost it. It is on disk when
+/// this returns. `whole`: the master's volume was lost.
+pub(super) async fn recover_metadata(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    (slave, info): (&str, &HaPeerInfo),
+    whole: bool,
+) -> Result<(), String> {
+    let (log, metadata) = (&broker.state_log, &broker.metadata);
+    let offsets = offsets_of(client, slave).await?;
+    let delays = delays_of(client, slave).await?;
+    let modes = fetch_request_modes(client, slave).await?;
+    match fetch_users(broker, client, slave, None).await? {
+        UserSyncResponse::Table(users) => {
+            metadata.users.replace_if_newer(users);
+        }
+        UserSyncResponse::Same => {}
+        UserSyncResponse::Withheld(reason) => {
+            tracing::warn!(slave, "users are not copied back from the slave: {reason}");
+        }
+    }
+    log.tick();
+    if whole && !info.logs_state() {
+        // The state records in the slave's log are older than its tables.
+        log.detach(log.end_offset(), || {});
+    }
+    if !log.is_attached() {
+        let topics = admin(client).topic_configs(slave).await;
+        let topics = topics.map_err(|e| e.to_string())?;
+        let groups = admin(client).subscription_groups(slave).await;
+        let groups = groups.map_err(|e| e.to_string())?;
+        let (version, topics) = (topics.data_version, topics.topic_config_table);
+        metadata.topics.recover_from_slave(version, topics, whole);
+        metadata.groups.recover_from_slave(groups, whole);
+    }
+    merge_offsets(broker, vec![offsets]);
+    // A slave that has not acted for the master knows no more than the log, and its progress may
+    // be from a part that it has cut off.
+    if !(log.is_attached() && info.logs_state()) {
+        if let Some((_, delays)) = delays {
+            broker.schedule.recover_from_slave(delays);
+        }
+        if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await {
+            broker.timers.apply_peer_progress(timers);
+        }
+    }
+    if let Some(modes) = modes.filter(|_| whole && !broker.state_log.is_attached()) {
+        broker.metadata.request_modes.sync_from_master(modes);
+    }
+    broker.metadata.offsets.persist(&broker.metadata.saver);
+    let saving = Arc::clone(broker);
+    let saved = tokio::task::spawn_blocking(move || saving.metadata.saver.flush()).await;
+    match saved {
+        Ok(true) => Ok(()),
+        _ => Err("its tables could not be saved".to_owned()),
+    }
+}
+
+fn admin(client: &RemotingClient) -> AdminClient {
+    AdminClient::new(client.clone(), "").with_timeout(CALL_TIMEOUT)
+}
+
+async fn ask(
+    client: &RemotingClient,
+    address: &str,
+    request: RemotingCommand,
+) -> Result<RemotingCommand, String> {
+    let code = request.code;
+    let response = client.invoke(address, request, CALL_TIMEOUT).await;
+    let response = response.map_err(|e| e.to_string())?;
+    match response.code {
+        response_code::SUCCESS => Ok(response),
+        other => Err(format!(
+            "request {code} was answered {other} {}",
+            response.remark.unwrap_or_default()
+        )),
+    }
+}
+
+/// The consumer offsets of another broker of the group.
+struct PeerConsumerOffsets {
+    table: ConsumerOffsetSerializeWrapper,
+    /// See [`STATE_LOG_POSITION`].
+    state_log_position: Option<u64>,
+}
+
+async fn offsets_of(client: &RemotingClient, address: &str) -> Result<PeerConsumerOffsets, String> {
+    let mut all = ConsumerOffsetSerializeWrapper::default();
+    let mut state_log_position = None;
+    let mut after = String::new();
+    loop {
+        let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
+            .with_ext(OFFSETS_AFTER, after.as_str());
+        let response = ask(client, address, request).await?;
+        let part: ConsumerOffsetSerializeWrapper = read(&response)?;
+        // The version of the first part counts: later parts may contain newer rows, but never older
+        // ones.
+        all.data_version = all.data_version.or(part.data_version);
+        let position = response.ext(STATE_LOG_POSITION);
+        state_log_position = state_log_position.or(position.and_then(|at| at.parse().ok()));
+        all.offset_table.extend(part.offset_table);
+        if let Some(commits) = part.slave_commit_table {
+            all.slave_commit_table
+                .get_or_insert_default()
+                .extend(commits);
+        }
+        match response.ext(OFFSETS_AFTER) {
+            Some(last) if *last > *after => after = last.to_owned(),
+            _ => {
+                return Ok(PeerConsumerOffsets {
+                    table: all,
+                    state_log_position,
+                });
+            }
+        }
+    }
+}
+
+async fn delays_of(
+    client: &RemotingClient,
+    address: &str,
+) -> Result<Option<(u64, DelayOffsetSerializeWrapper)>, String> {
+    let request =
+        RemotingCommand::request(request_code::GET_ALL_DELAY_OFFSET).with_ext(DELIVERED_BELOW, "");
+    let response = ask(client, address, request).await?;
+    // The response may be empty if the master has never delayed a message.
+    if response.body.is_empty() {
+        return Ok(None);
+    }
+    let below = response.ext(DELIVERED_BELOW).and_then(|at| at.parse().ok());
+    Ok(Some((below.unwrap_or(0), read(&response)?)))
+}
+
+/// Asks a broker for the progress of timer messages (60). A 4.9 broker does not know this request,
+/// and timers may be switched off.
+async fn fetch_timer_progress(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    address: &str,
+    is_master: bool,
+) -> Option<PeerTimerProgress> {
+    let request = RemotingCommand::request(request_code::GET_TIMER_CHECK_POINT);
+    let response = ask(client, address, request).await.ok()?;
+    PeerTimerProgress::decode(&response.body, broker.store.written(), is_master)
+}
+
+/// What a broker answers when it is asked for its users.
+enum UserSyncResponse {
+    /// They have not changed, or there is no user for the request.
+    Same,
+    Table(UserTable),
+    /// The broker does not give them to this one.
+    Withheld(String),
+}
+
+/// Asks a broker for its users. They have passwords, so this needs a super user. `known`: the
+/// version that this broker has.
+async fn fetch_users(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    address: &str,
+    known: Option<DataVersion>,
+) -> Result<UserSyncResponse, String> {
+    if broker.node.settings.credentials.is_none() {
+        return Ok(UserSyncResponse::Same);
+    }
+    let known = known.and_then(|known| serde_json::to_string(&known).ok());
+    let mut table = UserTable::default();
+    let mut after = String::new();
+    loop {
+        let request = RemotingCommand::request(ALL_USERS)
+            .with_ext(KNOWN_VERSION, known.as_deref().unwrap_or_default())
+            .with_ext(USERS_AFTER, after.as_str());
+        let response = client.invoke(address, request, CALL_TIMEOUT).await;
+        let response = response.map_err(|e| e.to_string())?;
+        match response.code {
+            response_code::SUCCESS if response.body.is_empty() => {
+                return Ok(UserSyncResponse::Same);
+            }
+            response_code::SUCCESS => {}
+            // A stock broker has its users for itself.
+            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(UserSyncResponse::Same),
+            _ => {
+                return Ok(UserSyncResponse::Withheld(
+                    response.remark.unwrap_or_default(),
+                ));
+            }
+        }
+        let part: UserTable = read(&response)?;
+        if !after.is_empty() && part.data_version != table.data_version {
+            return Err("the users changed while they were copied".to_owned());
+        }
+        table.data_version = part.data_version;
+        table.users.extend(part.users);
+        match response.ext(USERS_AFTER) {
+            Some(last) if *last > *after => after = last.to_owned(),
+            _ => return Ok(UserSyncResponse::Table(table)),
+        }
+    }
+}
+
+/// A 4.9 broker does not know this request.
+async fn fetch_request_modes(
+    client: &RemotingClient,
+    address: &str,
+) -> Result<Option<MessageRequestModeSerializeWrapper>, String> {
+    let request = RemotingCommand::request(request_code::GET_ALL_MESSAGE_REQUEST_MODE);
+    let response = client.invoke(address, request, CALL_TIMEOUT).await;
+    let response = response.map_err(|e| e.to_string())?;
+    if response.code == response_code::SUCCESS && !response.body.is_empty() {
+        read(&response).map(Some)
+    } else {
+        Ok(None)
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned>(response: &RemotingCommand) -> Result<T, String> {
+    json::from_slice(&response.body).map_err(|e| format!("an answer that cannot be read: {e}"))
+}

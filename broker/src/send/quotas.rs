@@ -1,0 +1,82 @@
+//! Applies the quotas of users and topics to sends of both protocols. The accounts are in
+//! [`broker_core::quota`].
+//!
+//! Clients are slowed down here where possible, because remoting producers back off on no response
+//! code. The refusal is `SYSTEM_BUSY`, which is `TOO_MANY_REQUESTS` in gRPC.
+
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::Topic;
+use broker_core::quota::MAX_DELAY;
+use protocol::message::batch_messages;
+
+use super::put::ProducerSendRequest;
+use crate::authorization::Authorized;
+use crate::request_error::RequestError;
+
+/// How the caller slows down a send that is over a quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SendPacing {
+    /// It waits, and repeats the send as [`SendPacing::Resumed`].
+    Deferred,
+    /// The same for a send that cannot be refused, because nobody would learn of it.
+    Oneway,
+    /// The send has been charged and has waited.
+    Resumed,
+    /// It delays the response. This is for calls that have a task of their own.
+    DelayedResponse,
+    /// Not at all: the message belongs to the same batch as one that was admitted.
+    RestOfBatch,
+}
+
+/// Why a message was not appended.
+#[derive(Debug)]
+pub(crate) enum SendRejection {
+    Refused(RequestError),
+    /// It is charged, and has to wait this long; see [`SendPacing::Deferred`].
+    Deferred(Duration),
+}
+
+impl From<RequestError> for SendRejection {
+    fn from(refusal: RequestError) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+/// Charges a send. Returns how long its response has to wait.
+#[inline]
+pub(super) fn admit_send(
+    broker: &BrokerState,
+    sent: &Authorized<ProducerSendRequest<'_>>,
+    topic: &Topic,
+) -> Result<Duration, SendRejection> {
+    let quotas = topic.quotas(sent.principal().quota());
+    if quotas.is_empty() || sent.pacing == SendPacing::Resumed {
+        return Ok(Duration::ZERO);
+    }
+    if sent.pacing != SendPacing::Oneway {
+        let admitted = quotas.admit_connection(sent.quota_slots);
+        admitted.map_err(RequestError::from)?;
+    }
+    let messages = if sent.batch {
+        batch_messages(sent.body).map_while(Result::ok).count()
+    } else {
+        1
+    };
+    let bytes = sent.body.len() + sent.header.properties.raw().len();
+    let max_delay = match sent.pacing {
+        SendPacing::Oneway | SendPacing::RestOfBatch => Duration::MAX,
+        _ => MAX_DELAY,
+    };
+    let now = || broker.node.clock.monotonic();
+    let delay = quotas.admit_send((messages as u64, bytes as u64), max_delay, now);
+    let delay = delay.map_err(RequestError::from)?;
+    match sent.pacing {
+        SendPacing::Deferred | SendPacing::Oneway if !delay.is_zero() => {
+            Err(SendRejection::Deferred(delay))
+        }
+        SendPacing::DelayedResponse => Ok(delay),
+        _ => Ok(Duration::ZERO),
+    }
+}

@@ -1,0 +1,110 @@
+//! A producer commits a half message or rolls it back (upstream `EndTransactionProcessor`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use protocol::{request_code, response_code};
+
+use crate::append::group_commit::DurabilityTarget;
+use crate::append::half_message::{HalfMessage, TransactionDecision};
+use crate::authorization::{AccessControlled, AclResources, Authorized, published};
+use crate::request_error::RequestError;
+use crate::send::put::MessageAppender;
+
+/// How long a request waits until the table of half messages has been read. After that it fails,
+/// and the producer will be asked again.
+const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct EndTransactionRequest {
+    /// Clients of 4.x do not name it.
+    pub(crate) topic: Option<String>,
+    pub(crate) producer_group: String,
+    /// Position of the half message in the log, and its offset in the half queue.
+    pub(crate) position: i64,
+    pub(crate) queue_offset: i64,
+    pub(crate) decision: TransactionDecision,
+}
+
+impl AccessControlled for EndTransactionRequest {
+    fn code(&self) -> i32 {
+        request_code::END_TRANSACTION
+    }
+
+    /// The half message's own topic is checked when it has been read.
+    fn resources(&self) -> AclResources<'_> {
+        let named = self.topic.as_deref().filter(|topic| !topic.is_empty());
+        named.map(published).into_iter().collect()
+    }
+}
+
+/// Appends the decision if the half message is in memory, as it usually is. The caller must write
+/// the log. `None` means that [`end_from_disk`] must follow.
+pub(crate) fn end_in_memory(
+    appender: &MessageAppender<'_>,
+    request: &Authorized<EndTransactionRequest>,
+) -> Result<Option<DurabilityTarget>, RequestError> {
+    let broker = appender.broker;
+    if !broker.node.is_master() {
+        let (_, why) = broker.not_master();
+        return Err(RequestError::new(response_code::SLAVE_NOT_AVAILABLE, why));
+    }
+    let position = u64::try_from(request.position).map_err(|_| not_found())?;
+    if request.decision == TransactionDecision::Unknown {
+        // The request is only confirmed, as in upstream. The producer will be asked later.
+        return Ok(Some(DurabilityTarget::nothing(broker)));
+    }
+    let is_loaded = broker.half_messages.is_loaded();
+    let half_message = is_loaded.then(|| broker.store.record_in_memory(position));
+    match half_message.flatten() {
+        Some(bytes) => end(appender, request, &bytes, false),
+        None => Ok(None),
+    }
+}
+
+/// The same for a half message on disk, or one that the table of half messages does not know.
+/// Blocks, and writes the log.
+pub(crate) fn end_from_disk(
+    broker: &Arc<BrokerState>,
+    request: &Authorized<EndTransactionRequest>,
+) -> Result<DurabilityTarget, RequestError> {
+    broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
+    let position = u64::try_from(request.position).map_err(|_| not_found())?;
+    let half_message = broker.store.record_at(position).ok_or_else(not_found)?;
+    let appender = MessageAppender {
+        broker,
+        config: &broker.node.config(),
+        table: &broker.metadata.topics.table(),
+    };
+    let target = end(&appender, request, &half_message, true)?.ok_or_else(not_found)?;
+    broker.store.drive();
+    Ok(target)
+}
+
+fn end(
+    appender: &MessageAppender<'_>,
+    request: &Authorized<EndTransactionRequest>,
+    half_message: &[u8],
+    may_block: bool,
+) -> Result<Option<DurabilityTarget>, RequestError> {
+    let era = appender.broker.acks.epoch();
+    let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
+    let principal = request.principal();
+    principal.check_stored(request.code(), published(half.topic))?;
+    half.matches(
+        &request.producer_group,
+        request.queue_offset,
+        request.position,
+    )
+    .map_err(RequestError::system_error)?;
+    let ended = appender.end_transaction(&half, request.decision, may_block)?;
+    Ok(ended.map(|ended| DurabilityTarget {
+        level: ended.level,
+        end: ended.end,
+        era,
+    }))
+}
+
+fn not_found() -> RequestError {
+    RequestError::system_error("Find prepared transaction message failed")
+}

@@ -1,0 +1,335 @@
+//! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half
+//! queue, and moves to TRANS_CHECK_MAX_TIME_TOPIC.
+//!
+//! Each is appended together with the op message that finishes the half message, so that the log
+//! never contains only one of them.
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use broker_core::BrokerState;
+use broker_core::ack::SendAckLevel;
+use broker_core::metadata::topic::{
+    TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC, Topic,
+};
+use broker_core::transaction::{FinishHalfMessageOutcome, HalfMessageState};
+use protocol::message::{MessageRecordView, property, sys_flag};
+use protocol::response_code;
+use smallvec::SmallVec;
+use store::{AppendResult, PutError};
+
+use super::op_queue::logged_state;
+use crate::append::half_message::{HalfMessage, TransactionDecision, op_properties};
+use crate::append::inner::{
+    InnerMessage, append_inner, copy_of, of_broker, own_topic, system_topic,
+};
+use crate::append::properties::scan;
+use crate::request_error::RequestError;
+use crate::send::put::{MAX_PROPERTIES_BYTES, MessageAppender};
+
+/// A commit or rollback that was appended but is not written yet.
+pub(crate) struct EndedTransaction {
+    /// Its end in the log.
+    pub(crate) end: u64,
+    /// What the response waits for.
+    pub(crate) level: SendAckLevel,
+}
+
+impl MessageAppender<'_> {
+    /// Commits a half message or rolls it back. A repeated decision changes nothing. Returns `None`
+    /// if only the op queue knows whether it is one, unless the caller `may_block`.
+    pub(super) fn end_transaction(
+        &self,
+        half: &HalfMessage<'_>,
+        decision: TransactionDecision,
+        may_block: bool,
+    ) -> Result<Option<EndedTransaction>, RequestError> {
+        let table = &self.broker.half_messages;
+        let end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let outcome = match table.finish(half.offset, end()) {
+            FinishHalfMessageOutcome::Forgotten if may_block => {
+                match logged_state(self.broker, half.offset)? {
+                    HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
+                    HalfMessageState::Moved => table.finish_undecided(half.offset, end()),
+                    // Apache's broker or an acting slave has made a copy that does not name it.
+                    HalfMessageState::Open => {
+                        return Err(RequestError::system_error(
+                            "this half message was replaced by a copy: only the answer to a check counts",
+                        ));
+                    }
+                }
+            }
+            outcome => outcome,
+        };
+        let undo = match outcome {
+            FinishHalfMessageOutcome::Forgotten => return Ok(None),
+            FinishHalfMessageOutcome::Now(undo) => undo,
+            FinishHalfMessageOutcome::NoSuchMessage => {
+                return Err(RequestError::system_error("no such half message"));
+            }
+            // The first decision may not be on disk yet, so this response also waits for the log.
+            FinishHalfMessageOutcome::Already => {
+                return Ok(Some(self.ended(false, self.broker.store.appended())));
+            }
+            FinishHalfMessageOutcome::NotKnown => {
+                return Err(RequestError::new(
+                    response_code::SYSTEM_BUSY,
+                    "the half messages are being read from the log",
+                ));
+            }
+        };
+        let ended = self.store_decision(half, decision);
+        match (&ended, decision) {
+            (Err(_), _) => table.undo_finish(undo),
+            (Ok(_), TransactionDecision::Commit) => count(&self.broker.node.metrics.committed),
+            (Ok(_), _) => count(&self.broker.node.metrics.rolled_back),
+        }
+        ended.map(Some)
+    }
+
+    fn store_decision(
+        &self,
+        half: &HalfMessage<'_>,
+        decision: TransactionDecision,
+    ) -> Result<EndedTransaction, RequestError> {
+        let broker = self.broker;
+        let record = &half.record;
+        let op_topic =
+            system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
+        let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
+        let properties = String::from_utf8_lossy(record.properties);
+        let seen = scan(properties.as_bytes());
+        let mut messages: SmallVec<[InnerMessage<'_>; 4]> = SmallVec::new();
+        let real_topic = match decision {
+            TransactionDecision::Commit => {
+                let topic = self.table.get(half.topic);
+                let topic = topic.filter(|_| !is_of_deleted_topic(broker, half));
+                Some(topic.ok_or_else(|| RequestError::topic_absent(half.topic))?)
+            }
+            TransactionDecision::Rollback | TransactionDecision::Unknown => None,
+        };
+        if let Some(topic) = real_topic {
+            messages.push(InnerMessage {
+                queue_id: topic.queue_now(half.queue_id),
+                sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK
+                    | sys_flag::TRANSACTION_COMMIT,
+                prepared_transaction_offset: record.physical_offset,
+                delay_level: seen.delay,
+                ..copy_of(record, topic, &properties)
+            });
+        }
+        ops.push(&mut messages, broker, &op_topic);
+        let appended = append_inner(broker, &messages).map_err(|e| self.map_put_error(&e))?;
+        if let (Some(topic), Some(stored)) = (real_topic, appended.records.first()) {
+            let stats = &broker.node.stats;
+            stats.put(topic.stats(stats), 1, stored.size.into());
+        }
+        Ok(self.ended(seen.no_wait, appended.end))
+    }
+
+    /// The response waits until the decision is as durable as a normal message. Its code never
+    /// reports a missing slave: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is
+    /// not the master.
+    fn ended(&self, no_wait: bool, end: u64) -> EndedTransaction {
+        let (level, _) = self.broker.ack_level(self.config, no_wait, end);
+        EndedTransaction { end, level }
+    }
+}
+
+/// Whether the topic was deleted after this half message was stored. There may be a new one.
+pub(super) fn is_of_deleted_topic(broker: &BrokerState, half: &HalfMessage<'_>) -> bool {
+    broker
+        .state_log
+        .is_deleted(half.topic, half.record.physical_offset)
+}
+
+/// Appends the op messages that finish a half message, without a message for its topic.
+pub(super) fn discard(broker: &BrokerState, half: &HalfMessage<'_>) -> Result<(), PutError> {
+    let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
+    let ops = TransactionOpMessages::new(half, HalfMessageState::Finished, 0);
+    let mut messages = Vec::new();
+    ops.push(&mut messages, broker, &op_topic);
+    append_inner(broker, &messages).map(drop)
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Where an open half message is copied to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HalfMessageDestination {
+    /// To the end of the half queue, because its producer is asked. Contains how many times,
+    /// including this one.
+    Check(i32),
+    /// To the end of the half queue, without asking. Needed if the message would soon be deleted
+    /// with the oldest log files, or if it keeps the committed offsets from moving.
+    Forward,
+    /// To TRANS_CHECK_MAX_TIME_TOPIC.
+    GiveUp,
+}
+
+/// Appends copies of half messages at their new places, with op messages for the old ones. The
+/// result starts with one record for each copy.
+pub(super) fn move_half_messages(
+    broker: &BrokerState,
+    moves: &[(HalfMessage<'_>, HalfMessageDestination)],
+) -> Result<AppendResult, PutError> {
+    let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
+    let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
+    let max_time_topic = if moves
+        .iter()
+        .any(|(_, to)| *to == HalfMessageDestination::GiveUp)
+    {
+        Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
+    } else {
+        None
+    };
+    let properties: Vec<Cow<'_, str>> = moves
+        .iter()
+        .map(|(half, to)| match to {
+            HalfMessageDestination::Check(times) => lossy(half.copied_properties(Some(*times))),
+            HalfMessageDestination::Forward => lossy(half.copied_properties(None)),
+            // It names its original, so that it cannot be resumed after a late decision.
+            HalfMessageDestination::GiveUp => match half.copied_properties(None) {
+                named if named.len() <= MAX_PROPERTIES_BYTES => lossy(named),
+                _ => String::from_utf8_lossy(half.record.properties),
+            },
+        })
+        .collect();
+    let ops: Vec<TransactionOpMessages> = moves
+        .iter()
+        .map(|(half, to)| match to {
+            HalfMessageDestination::Check(times) => TransactionOpMessages::of_moved(half, *times),
+            HalfMessageDestination::Forward | HalfMessageDestination::GiveUp => {
+                TransactionOpMessages::of_moved(half, 0)
+            }
+        })
+        .collect();
+    let mut messages = Vec::with_capacity(moves.len() * 2);
+    for ((half, to), properties) in moves.iter().zip(&properties) {
+        let topic = match (to, &max_time_topic) {
+            (HalfMessageDestination::GiveUp, Some(topic)) => topic,
+            _ => &half_topic,
+        };
+        messages.push(copy_of(&half.record, topic, properties));
+    }
+    for ops in &ops {
+        ops.push(&mut messages, broker, &op_topic);
+    }
+    append_inner(broker, &messages)
+}
+
+fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
+    match String::from_utf8(properties) {
+        Ok(text) => Cow::Owned(text),
+        Err(error) => Cow::Owned(String::from_utf8_lossy(error.as_bytes()).into_owned()),
+    }
+}
+
+/// Puts a half message back to the end of the half queue, as if it had never been checked
+/// (RESUME_CHECK_HALF_MESSAGE). It usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
+pub(crate) fn resume(
+    broker: &BrokerState,
+    record: MessageRecordView<'_>,
+) -> Result<AppendResult, RequestError> {
+    let refuse = |why: &str| {
+        RequestError::system_error(format!(
+            "Put message back to {TRANS_HALF_TOPIC} failed: {why}"
+        ))
+    };
+    let mut half = HalfMessage::of(record)
+        .filter(|half| !half.group.is_empty())
+        .ok_or_else(|| refuse("it is no half message"))?;
+    let is_in_half_queue = record.topic == TRANS_HALF_TOPIC.as_bytes();
+    if !is_in_half_queue {
+        half.offset.own = half.offset.origin;
+    }
+    let end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+    // Finish the old half message first. Otherwise the producer could commit both it and the new
+    // copy.
+    let undo = if is_in_half_queue
+        || record
+            .property(property::TRAN_PREPARED_QUEUE_OFFSET)
+            .is_some()
+    {
+        let table = &broker.half_messages;
+        let outcome = match table.finish(half.offset, end()) {
+            FinishHalfMessageOutcome::Forgotten => match logged_state(broker, half.offset)? {
+                HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
+                _ => table.finish_undecided(half.offset, end()),
+            },
+            outcome => outcome,
+        };
+        match outcome {
+            FinishHalfMessageOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
+            FinishHalfMessageOutcome::Now(undo) => Some(undo),
+            FinishHalfMessageOutcome::Already => return Err(refuse("its transaction has ended")),
+            FinishHalfMessageOutcome::NotKnown | FinishHalfMessageOutcome::Forgotten => {
+                return Err(refuse("the half messages are being read from the log"));
+            }
+        }
+    } else {
+        None
+    };
+    let put = || {
+        let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
+        let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
+        let properties = lossy(half.resumed_properties());
+        let mut messages = vec![copy_of(&record, &half_topic, &properties)];
+        let ops = TransactionOpMessages::new(&half, HalfMessageState::Finished, 0);
+        if undo.is_some() {
+            ops.push(&mut messages, broker, &op_topic);
+        }
+        append_inner(broker, &messages)
+    };
+    put().map_err(|error: PutError| {
+        if let Some(undo) = undo {
+            broker.half_messages.undo_finish(undo);
+        }
+        refuse(&error.to_string())
+    })
+}
+
+/// The op messages for one half message. There is one for each offset, because 4.9 reads only one
+/// offset from each.
+struct TransactionOpMessages {
+    bodies: SmallVec<[String; 2]>,
+    properties: Cow<'static, str>,
+}
+
+impl TransactionOpMessages {
+    fn new(half: &HalfMessage<'_>, fate: HalfMessageState, check_times: i32) -> Self {
+        let mut bodies = SmallVec::new();
+        bodies.push(half.offset.own.to_string());
+        if half.offset.origin != half.offset.own {
+            // Also finish the original message, so that a late response for it is recognized after
+            // a restart.
+            bodies.push(half.offset.origin.to_string());
+        }
+        Self {
+            bodies,
+            properties: lossy(op_properties(fate, check_times)),
+        }
+    }
+
+    /// Op message for a half message that was copied. It names only the last copy, so that a late
+    /// response for the original still counts.
+    fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
+        let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
+        ops.bodies.truncate(1);
+        ops
+    }
+
+    fn push<'a>(
+        &'a self,
+        messages: &mut impl Extend<InnerMessage<'a>>,
+        broker: &BrokerState,
+        topic: &'a Topic,
+    ) {
+        messages.extend(self.bodies.iter().map(|body| InnerMessage {
+            properties: &self.properties,
+            ..of_broker(broker, topic, body.as_bytes())
+        }));
+    }
+}

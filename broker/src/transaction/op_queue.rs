@@ -1,0 +1,95 @@
+//! Reads decisions about half messages from the op queue. An op message lies behind its half
+//! message in the log, so it is there for as long as that one is. Everything here may read from
+//! disk.
+
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
+use broker_core::transaction::{HalfMessageOffsets, HalfMessageState};
+use protocol::message::MessageRecordView;
+use protocol::response_code;
+use store::MessageStore;
+
+use crate::append::half_message::op_states;
+use crate::request_error::RequestError;
+
+/// Number of queue entries that are read together.
+const UNITS: usize = 1_024;
+
+/// The positions of a topic's records, from this offset of its only queue.
+pub(super) fn positions<'a>(
+    store: &'a MessageStore,
+    topic: &'static str,
+    from: i64,
+) -> impl Iterator<Item = u64> + 'a {
+    let mut next = from.max(store.min_offset(topic, 0));
+    std::iter::from_fn(move || {
+        let units = store.query_consume_queue(topic, 0, next, UNITS);
+        next += i64::try_from(units.len()).ok()?;
+        (!units.is_empty()).then_some(units)
+    })
+    .flatten()
+    .map(|(position, ..)| position.unsigned_abs())
+}
+
+/// The offset of the first op message that can refer to this half message or a later one.
+pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
+    let position_at = |topic, offset| {
+        let units = store.query_consume_queue(topic, 0, offset, 1);
+        units.first().map(|(position, ..)| *position)
+    };
+    let mut low = store.min_offset(TRANS_OP_HALF_TOPIC, 0);
+    let mut high = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
+    if half_offset >= store.max_offset(TRANS_HALF_TOPIC, 0) {
+        return high;
+    }
+    let half = position_at(TRANS_HALF_TOPIC, half_offset);
+    let Some(half) = half.filter(|_| half_offset >= store.min_offset(TRANS_HALF_TOPIC, 0)) else {
+        return low;
+    };
+    while low < high {
+        let middle = low.midpoint(high);
+        if position_at(TRANS_OP_HALF_TOPIC, middle).is_some_and(|op| op < half) {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    low
+}
+
+/// The state of a half message by the op queue. The search begins behind the message and ends at
+/// the decision, so only a transaction without one costs a walk to the end of the queue.
+///
+/// # Errors
+///
+/// An op message cannot be read, or this broker is no longer the master.
+pub(super) fn logged_state(
+    broker: &BrokerState,
+    half: HalfMessageOffsets,
+) -> Result<HalfMessageState, RequestError> {
+    let store = &broker.store;
+    let unknown = || {
+        RequestError::new(
+            response_code::SYSTEM_BUSY,
+            "the decisions about old half messages cannot be read now",
+        )
+    };
+    let mut found = HalfMessageState::Open;
+    let ops = positions(store, TRANS_OP_HALF_TOPIC, first_op_after(store, half.own));
+    // The table of half messages has the newest decisions.
+    for position in ops.take_while(|position| *position < store.confirm_offset()) {
+        let bytes = store.record_at_known(position);
+        let bytes = bytes.filter(|_| broker.half_messages.is_loaded());
+        let bytes = bytes.ok_or_else(unknown)?;
+        let op = MessageRecordView::parse(&bytes).map_err(|_| unknown())?;
+        for (offset, state) in op_states(&op) {
+            if state == HalfMessageState::Finished && [half.own, half.origin].contains(&offset) {
+                return Ok(state);
+            }
+            if offset == half.own {
+                found = state;
+            }
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,692 @@
+//! The work of a master for open transactions. One thread finds the open half messages, asks their
+//! producers for a decision (CHECK_TRANSACTION_STATE), and commits the offsets of half queue and op
+//! queue.
+//!
+//! The thread reads a half message from the log only when its producer may have to be asked.
+//!
+//! A slave that acts for its master sends all open half messages to other masters ([`escape`]),
+//! which ask from there.
+
+mod escape;
+mod rocksdb;
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::client::ClientSession;
+use broker_core::delay::delivery::DueMessageDestination;
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
+use broker_core::transaction::{
+    FinishHalfMessageOutcome, HalfMessageOffsets, HalfMessageTableLoader, TransactionOffsets,
+    TransactionQueueEnds,
+};
+use bytes::Bytes;
+use protocol::header::CheckTransactionStateRequestHeader;
+use protocol::message::{MessageId, MessageRecord, MessageRecordView};
+use protocol::{RemotingCommand, request_code};
+use remoting::Connection;
+use store::PutError;
+
+use super::half_queue::{HalfMessageDestination, discard, is_of_deleted_topic, move_half_messages};
+use super::op_queue::{first_op_after, positions};
+use crate::append::half_message::{
+    HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states,
+};
+use crate::authorization::{Authorizer, Principal, published};
+use crate::worker::ServiceThread;
+
+/// The consumer group that commits the offsets of both queues.
+pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
+/// Interval in which the offsets are committed. After `kill -9`, the op messages of a few intervals
+/// are read again.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// Limits for half messages that are checked and copied together: number and bytes.
+const BATCH_MESSAGES: usize = 64;
+const BATCH_BYTES: usize = 1 << 20;
+/// If this many half messages follow an open one, it is copied to the end of the queue, so that the
+/// committed offsets can move past it.
+const MAX_BEHIND: i64 = 200_000;
+/// Largest number of remembered half messages that must not be checked before their own time.
+/// Further ones are read from the log in every round.
+const MAX_IMMUNE: usize = 1 << 20;
+/// Pause after an error.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Pause for each request that was sent. A Java producer answers them one after the other, and
+/// drops requests if more than 2,000 are waiting (`checkRequestHoldMax`).
+const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
+/// If a producer has more unread bytes than this, another one of its group is asked, or the
+/// producer is asked in the next round.
+const MAX_UNREAD: usize = 16 << 20;
+
+/// Limit for the wait until copies of half messages are on disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The committed offsets pass a finished half message with this many calls of
+/// [`broker_core::transaction::HalfMessageTable::advance`].
+pub(crate) const ADVANCES_TO_PASS: usize = 3;
+
+/// Whether this part of the log has no half message that may be open, by the committed offset,
+/// which slaves know, too. If it has, a master copies the open ones to the end of the log.
+pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
+    let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
+    let first = broker
+        .store
+        .query_consume_queue(TRANS_HALF_TOPIC, 0, committed.unwrap_or(0), 1);
+    let is_free = first
+        .first()
+        .is_none_or(|(position, ..)| position.unsigned_abs() >= log.end);
+    if !is_free && broker.node.is_master() {
+        broker.half_messages.request_release(log.end);
+    }
+    is_free
+}
+
+/// Asks producers for their decisions while this broker is the master.
+pub(crate) struct TransactionCheckService {
+    state: Arc<BrokerState>,
+    worker: ServiceThread,
+}
+
+/// A half message that must not be checked before a time, in milliseconds since 1970.
+#[derive(Clone, Copy)]
+struct TransactionCheckImmunity {
+    until: i64,
+    phy_offset: u64,
+}
+
+type CheckImmuneHalfMessages = HashMap<i64, TransactionCheckImmunity>;
+
+/// What the thread keeps between two calls of [`TransactionCheckService::step`].
+pub(crate) struct TransactionCheckWorkerState {
+    immune: CheckImmuneHalfMessages,
+    /// When producers were last asked, on the monotonic clock.
+    last_round: Duration,
+}
+
+impl TransactionCheckService {
+    pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
+        Self {
+            state: Arc::clone(state),
+            worker: ServiceThread::new("transactions"),
+        }
+    }
+
+    pub(crate) fn start(self: &Arc<Self>, target: DueMessageDestination) -> std::io::Result<()> {
+        let check = Arc::clone(self);
+        self.worker.start(move || match target {
+            DueMessageDestination::OwnLog => check.run(),
+            DueMessageDestination::OtherMasters(others) => check.escape(&*others),
+        })
+    }
+
+    /// Stops the thread and waits for it. Clears the table of half messages, because another broker
+    /// is now responsible for them.
+    pub(crate) fn stop(&self) {
+        if self.worker.stop(|| self.state.half_messages.wake()) {
+            self.state.half_messages.invalidate();
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.worker.is_stopped()
+    }
+
+    fn run(&self) {
+        let table = &self.state.half_messages;
+        let mut work = self.worker_state();
+        while !self.is_stopped() {
+            match self.step(&mut work) {
+                Some(pause) => table.wait_invalidated(self.worker.stopped(), pause),
+                None => std::thread::park_timeout(RETRY_AFTER),
+            }
+        }
+    }
+
+    /// The state for the first [`Self::step`] of a master.
+    pub(crate) fn worker_state(&self) -> TransactionCheckWorkerState {
+        TransactionCheckWorkerState {
+            immune: CheckImmuneHalfMessages::new(),
+            last_round: self.state.node.clock.monotonic(),
+        }
+    }
+
+    /// One pass of the thread. Returns the pause until the next one, or `None` if the half messages
+    /// cannot be read yet.
+    pub(crate) fn step(&self, work: &mut TransactionCheckWorkerState) -> Option<Duration> {
+        let clock = &self.state.node.clock;
+        let table = &self.state.half_messages;
+        if !self.state.state_log.is_writer() {
+            // A slave may have handed the open transactions to another master.
+            return None;
+        }
+        if !table.is_loaded() {
+            work.immune.clear();
+            // First wait until everything that was received from the previous master is in its
+            // queues.
+            let (store, acks) = (&self.state.store, &self.state.acks);
+            let is_complete = self.state.wait_written(store.appended(), acks.epoch());
+            if !is_complete || !self.take_over_from_rocksdb() || !self.read_queues() {
+                return None;
+            }
+        }
+        let interval = self.state.node.config().transaction_check_interval;
+        let interval = Duration::from_millis(interval.unsigned_abs());
+        if clock.monotonic() >= work.last_round + interval {
+            work.last_round = clock.monotonic();
+            if let Err(error) = self.check_round(&mut work.immune) {
+                tracing::warn!(%error, "producers are asked for open transactions in the next round");
+            }
+        }
+        if let Some(position) = table.take_release_request()
+            && let Err(error) = self.release(position)
+        {
+            tracing::warn!(%error, "the oldest file of the commit log stays for now: it has open half messages");
+        }
+        self.advance();
+        let rest = (work.last_round + interval).saturating_sub(clock.monotonic());
+        Some(rest.min(ADVANCE_INTERVAL))
+    }
+
+    /// Reads the states of the half messages from the two queues. Returns false if that was
+    /// interrupted.
+    fn read_queues(&self) -> bool {
+        let BrokerState {
+            store,
+            metadata,
+            half_messages,
+            ..
+        } = &*self.state;
+        let era = half_messages.invalidate();
+        let committed = |topic| {
+            let (min, max) = (store.min_offset(topic, 0), store.max_offset(topic, 0));
+            metadata
+                .offsets
+                .query(GROUP, topic, 0)
+                .unwrap_or(min)
+                .min(max)
+                .max(min)
+        };
+        let begin = TransactionOffsets {
+            half: committed(TRANS_HALF_TOPIC),
+            op: committed(TRANS_OP_HALF_TOPIC),
+        };
+        let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
+        let mut reading = HalfMessageTableLoader::new(begin, half_end);
+        // The two offsets are not committed together, and Apache's broker has its own rule.
+        let starts = half_messages.escaped().into_iter().map(|range| range.start);
+        let first_op = first_op_after(store, starts.fold(begin.half, i64::min));
+        for bytes in positions(store, TRANS_OP_HALF_TOPIC, begin.op.min(first_op))
+            .take_while(|_| !self.is_stopped())
+            .filter_map(|position| store.record_at_known(position))
+        {
+            if let Ok(op) = MessageRecordView::parse(&bytes) {
+                for (offset, fate) in op_states(&op) {
+                    reading.op(offset, fate);
+                }
+            }
+        }
+        let escaped: Vec<i64> = half_messages
+            .escaped()
+            .into_iter()
+            .flat_map(|range| reading.finish_escaped(range))
+            .collect();
+        // A table that must be read again is not published: it would wake the waiting decisions.
+        if !self.is_stopped() && self.state.state_log.is_writer() {
+            match self.log_escaped(&escaped) {
+                Ok(()) if escaped.is_empty() => half_messages.forget_escaped(),
+                Ok(()) => {
+                    // The op messages also finish the originals of copies, so they are read, too.
+                    half_messages.forget_escaped();
+                    let era = self.state.acks.epoch();
+                    return self.state.wait_written(store.appended(), era) && self.read_queues();
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "after a restart, transactions that a slave has handed over may be delivered twice");
+                }
+            }
+        }
+        let is_read = !self.is_stopped() && half_messages.replace(reading, era);
+        if is_read {
+            let open = half_messages.count(half_end);
+            tracing::debug!(open, from = begin.half, "read the half messages");
+        }
+        is_read
+    }
+
+    /// Appends op messages for half messages that a slave has sent to another master.
+    fn log_escaped(&self, offsets: &[i64]) -> Result<(), PutError> {
+        for bytes in offsets.iter().filter_map(|at| self.half_message_at(*at)) {
+            if let Some(half) = HalfMessage::parse(&bytes) {
+                discard(&self.state, &half)?;
+            }
+        }
+        self.state.store.drive();
+        Ok(())
+    }
+
+    /// Finishes an open half message if its topic was deleted, because a copy would lie behind the
+    /// deletion. Returns whether it was.
+    fn drop_if_deleted(&self, half: &HalfMessage<'_>, end: i64) -> Result<bool, PutError> {
+        if !is_of_deleted_topic(&self.state, half) {
+            return Ok(false);
+        }
+        let table = &self.state.half_messages;
+        if let FinishHalfMessageOutcome::Now(undo) = table.finish(half.offset, end) {
+            discard(&self.state, half).inspect_err(|_| table.undo_finish(undo))?;
+            self.state.store.drive();
+        } else {
+            // The original of this copy is finished.
+            table.mark_moved(half.offset, end);
+        }
+        Ok(true)
+    }
+
+    /// Copies the open half messages before this position to the end of the log, and moves the
+    /// committed offsets behind them, so that retention goes on.
+    fn release(&self, position: u64) -> Result<(), PutError> {
+        let (store, table) = (&self.state.store, &self.state.half_messages);
+        let end = store.max_offset(TRANS_HALF_TOPIC, 0);
+        let mut batch = HalfMessageMoveBatch::default();
+        let mut from = 0;
+        while let Some(offset) = table.open(from, end, 1).pop() {
+            from = offset + 1;
+            let Some(bytes) = self.open_half_message(offset, end) else {
+                continue;
+            };
+            let Some(half) = HalfMessage::parse(&bytes) else {
+                continue;
+            };
+            if half.record.physical_offset.unsigned_abs() >= position || self.is_stopped() {
+                break;
+            }
+            if !self.drop_if_deleted(&half, end)? {
+                self.add_move(&mut batch, bytes, HalfMessageDestination::Forward)?;
+            }
+        }
+        self.execute_batch(&batch)?;
+        if store.wait_flushed(store.appended(), FLUSH_TIMEOUT) {
+            (0..ADVANCES_TO_PASS).for_each(|_| self.advance());
+        }
+        if can_release(&self.state, &(0..position)) {
+            store.delete_expired_now();
+        }
+        // If that has asked again, the next round of retention is soon enough.
+        table.take_release_request();
+        Ok(())
+    }
+
+    /// Reads an open half message. One that is gone from the log is not open any more.
+    fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
+        let bytes = self.half_message_at(offset);
+        if bytes.is_none() {
+            let gone = HalfMessageOffsets {
+                own: offset,
+                origin: offset,
+            };
+            self.state.half_messages.mark_moved(gone, end);
+            tracing::warn!(offset, "an open half message is gone from the log");
+        }
+        bytes
+    }
+
+    /// Adds a half message to the batch, and executes the batch when it is full.
+    fn add_move(
+        &self,
+        batch: &mut HalfMessageMoveBatch,
+        bytes: Bytes,
+        to: HalfMessageDestination,
+    ) -> Result<(), PutError> {
+        batch.bytes += bytes.len();
+        batch.moves.push((bytes, to));
+        if batch.moves.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
+            self.execute_batch(&std::mem::take(batch))?;
+        }
+        Ok(())
+    }
+
+    /// Commits new offsets of half queue and op queue, if there are any.
+    fn advance(&self) {
+        let store = &self.state.store;
+        let ends = TransactionQueueEnds {
+            op: store.max_offset(TRANS_OP_HALF_TOPIC, 0),
+            half: store.max_offset(TRANS_HALF_TOPIC, 0),
+            log: store.appended(),
+        };
+        let safe = store.flushed().min(store.confirm_offset());
+        if let Some(TransactionOffsets { half, op }) = self.state.half_messages.advance(ends, safe)
+        {
+            let offsets = &self.state.metadata.offsets;
+            offsets.commit(GROUP, TRANS_HALF_TOPIC, 0, half);
+            offsets.commit(GROUP, TRANS_OP_HALF_TOPIC, 0, op);
+        }
+    }
+
+    /// Checks all half messages that are open at the start of the round, up to the first that is
+    /// too new.
+    fn check_round(&self, immune: &mut CheckImmuneHalfMessages) -> Result<(), PutError> {
+        let BrokerState { node, store, .. } = &*self.state;
+        let config = node.config();
+        let round = TransactionCheckParams {
+            now_ms: node.clock.now_ms(),
+            time_out_ms: config.transaction_time_out,
+            check_max: config.transaction_check_max,
+            reserved_ms: i64::from(config.file_reserved_time).saturating_mul(3_600_000),
+        };
+        let end = store.max_offset(TRANS_HALF_TOPIC, 0);
+        let mut from = 0;
+        let mut batch = HalfMessageMoveBatch::default();
+        'round: loop {
+            let offsets = self.state.half_messages.open(from, end, BATCH_MESSAGES);
+            let Some(last) = offsets.last() else { break };
+            from = last + 1;
+            for offset in offsets {
+                if self.is_stopped() {
+                    return Ok(());
+                }
+                if let Some(known) = immune.get(&offset)
+                    && round.now_ms < known.until
+                    && !self.is_left_behind(offset, known.phy_offset, end)
+                {
+                    continue;
+                }
+                immune.remove(&offset);
+                let Some(bytes) = self.open_half_message(offset, end) else {
+                    continue;
+                };
+                let Some(half) = HalfMessage::parse(&bytes) else {
+                    continue;
+                };
+                if self.drop_if_deleted(&half, end)? {
+                    continue;
+                }
+                let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
+                let to = match half.examine(&round) {
+                    TransactionCheckAction::EndRound => break 'round,
+                    TransactionCheckAction::GiveUp => HalfMessageDestination::GiveUp,
+                    TransactionCheckAction::Check(times)
+                        if matches!(self.producer(&half, times), ProducerAvailability::Busy) =>
+                    {
+                        break 'round;
+                    }
+                    TransactionCheckAction::Check(times) => HalfMessageDestination::Check(times),
+                    TransactionCheckAction::Wait(_)
+                        if self.is_left_behind(offset, phy_offset, end) =>
+                    {
+                        HalfMessageDestination::Forward
+                    }
+                    TransactionCheckAction::Wait(until) => {
+                        if immune.len() < MAX_IMMUNE {
+                            immune.insert(offset, TransactionCheckImmunity { until, phy_offset });
+                        }
+                        continue;
+                    }
+                };
+                self.add_move(&mut batch, bytes, to)?;
+            }
+        }
+        self.execute_batch(&batch)
+    }
+
+    /// Reads the record at an offset of the half queue.
+    fn half_message_at(&self, offset: i64) -> Option<Bytes> {
+        let store = &self.state.store;
+        let units = store.query_consume_queue(TRANS_HALF_TOPIC, 0, offset, 1);
+        let (phy_offset, ..) = *units.first()?;
+        let bytes = store.record_at_known(u64::try_from(phy_offset).ok()?)?;
+        let is_it =
+            MessageRecordView::parse(&bytes).is_ok_and(|record| record.queue_offset == offset);
+        is_it.then_some(bytes)
+    }
+
+    /// Whether a half message that is not due must be copied to the end of the queue. This is the
+    /// case if too many messages follow it, or if its part of the log will soon be deleted.
+    fn is_left_behind(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
+        let store = &self.state.store;
+        let (oldest, newest) = (store.min_phy_offset(), store.confirm_offset());
+        let log = newest.saturating_sub(oldest);
+        end - offset > MAX_BEHIND
+            || (log > 2 * store.segment_size() && phy_offset < oldest + log / 2)
+    }
+
+    /// Appends the copies, waits until they are in their queues, and asks the producers.
+    fn execute_batch(&self, batch: &HalfMessageMoveBatch) -> Result<(), PutError> {
+        let table = &self.state.half_messages;
+        let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let moves: Vec<(HalfMessage<'_>, HalfMessageDestination)> = batch
+            .moves
+            .iter()
+            .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
+            .filter(|(half, _)| table.mark_moved(half.offset, end))
+            .collect();
+        self.carry_out_moves(&moves)
+    }
+
+    fn carry_out_moves(
+        &self,
+        moves: &[(HalfMessage<'_>, HalfMessageDestination)],
+    ) -> Result<(), PutError> {
+        if moves.is_empty() {
+            return Ok(());
+        }
+        let era = self.state.acks.epoch();
+        let appended = match move_half_messages(&self.state, moves) {
+            Ok(appended) => appended,
+            Err(
+                error @ (PutError::MessageTooLarge { .. }
+                | PutError::TopicTooLong(_)
+                | PutError::PropertiesTooLong(_)),
+            ) => {
+                if let [(half, to)] = moves {
+                    self.cannot_be_copied(half, *to, &error);
+                } else {
+                    // At least one of them can never be copied. Try each one separately.
+                    for (at, one) in moves.iter().enumerate() {
+                        let done = self.carry_out_moves(std::slice::from_ref(one));
+                        if done.is_err() {
+                            self.reopen(&moves[at + 1..]);
+                            return done;
+                        }
+                    }
+                }
+                return Ok(());
+            }
+            Err(error) => {
+                self.reopen(moves);
+                return Err(error);
+            }
+        };
+        if !self.state.wait_written(appended.end, era) {
+            return Err(PutError::Busy("the log was not written in time"));
+        }
+        let mut asked = 0;
+        for (at, (half, to)) in moves.iter().enumerate() {
+            match to {
+                HalfMessageDestination::Check(times) => {
+                    let Some(copy) = appended.records.get(at) else {
+                        continue;
+                    };
+                    let place = HalfMessagePosition {
+                        queue_offset: copy.queue_offset,
+                        phy_offset: i64::try_from(copy.phy_offset).unwrap_or(i64::MAX),
+                        store_timestamp: appended.store_timestamp,
+                        store_host: self.state.node.store_host(),
+                    };
+                    let properties = half.copied_properties(Some(*times));
+                    asked += u32::from(self.send_check_request(half, *times, &place, &properties));
+                }
+                HalfMessageDestination::GiveUp => {
+                    tracing::warn!(
+                        topic = half.topic,
+                        group = half.group,
+                        offset = half.offset.own,
+                        "a half message was checked too often, or is too old: moved to TRANS_CHECK_MAX_TIME_TOPIC"
+                    );
+                }
+                HalfMessageDestination::Forward => {}
+            }
+        }
+        if asked > 0 {
+            std::thread::park_timeout(PAUSE_PER_CHECK * asked);
+        }
+        Ok(())
+    }
+
+    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageDestination)]) {
+        for (half, _) in moves {
+            self.state.half_messages.reopen(half.offset);
+        }
+    }
+
+    /// Handles a half message that is too large to be copied. This happens if the properties have
+    /// no space for the number of checks, or if `maxMessageSize` was lowered. Its producer is asked
+    /// in every round.
+    fn cannot_be_copied(
+        &self,
+        half: &HalfMessage<'_>,
+        to: HalfMessageDestination,
+        error: &PutError,
+    ) {
+        tracing::warn!(topic = half.topic, offset = half.offset.own, %error, "a half message cannot be copied");
+        if to == HalfMessageDestination::GiveUp {
+            return;
+        }
+        self.state.half_messages.reopen(half.offset);
+        let record = &half.record;
+        let place = HalfMessagePosition {
+            queue_offset: record.queue_offset,
+            phy_offset: record.physical_offset,
+            store_timestamp: record.store_timestamp,
+            store_host: record.store_host,
+        };
+        let round = half.check_times().saturating_add(1);
+        self.send_check_request(half, round, &place, record.properties);
+    }
+
+    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if none was
+    /// asked. The check still counts then, as in upstream.
+    fn send_check_request(
+        &self,
+        half: &HalfMessage<'_>,
+        times: i32,
+        place: &HalfMessagePosition,
+        properties: &[u8],
+    ) -> bool {
+        if self.state.half_messages.is_finished(half.offset) {
+            return false;
+        }
+        let ProducerAvailability::Ready(producer) = self.producer(half, times) else {
+            tracing::debug!(
+                group = half.group,
+                "no producer is there to be asked for an open transaction"
+            );
+            return false;
+        };
+        let half_message = &half.record;
+        // Send the message under its real topic, as the producer sent it.
+        let record = MessageRecord {
+            queue_id: half.queue_id,
+            flag: half_message.flag,
+            queue_offset: place.queue_offset,
+            physical_offset: place.phy_offset,
+            sys_flag: half_message.sys_flag,
+            born_timestamp: half_message.born_timestamp,
+            born_host: half_message.born_host,
+            store_timestamp: place.store_timestamp,
+            store_host: place.store_host,
+            reconsume_times: half_message.reconsume_times,
+            prepared_transaction_offset: 0,
+            body: half_message.body,
+            topic: half.topic.as_bytes(),
+            properties,
+        };
+        let mut body = Vec::new();
+        if let Err(error) = record.encode(&mut body) {
+            tracing::warn!(%error, "a half message cannot be sent to its producer");
+            return false;
+        }
+        let connection = match producer {
+            ProducerChannel::Remoting(connection) => connection,
+            ProducerChannel::Grpc(session) => return session.check_transaction(&body),
+        };
+        let unique_key = half.unique_key().map(str::to_owned);
+        let id = MessageId {
+            host: place.store_host,
+            offset: place.phy_offset,
+        };
+        let header = CheckTransactionStateRequestHeader {
+            topic: Some(TRANS_HALF_TOPIC.to_owned()),
+            tran_state_table_offset: place.queue_offset,
+            commit_log_offset: place.phy_offset,
+            msg_id: unique_key.clone(),
+            transaction_id: unique_key,
+            offset_msg_id: Some(id.to_string()),
+            bname: Some(self.state.node.name().to_owned()),
+        };
+        connection.oneway(
+            RemotingCommand::request(request_code::CHECK_TRANSACTION_STATE)
+                .with_header(&header)
+                .with_body(body),
+        )
+    }
+
+    /// Chooses the producer to ask. Each check asks the next one of the group, because some may not
+    /// be able to answer, for example a producer of normal messages with the same group name.
+    fn producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
+        let clients = &self.state.clients;
+        let turn = half.offset.origin.wrapping_add(times.into());
+        let turn = usize::try_from(turn).unwrap_or(0);
+        // Anybody can join a producer group, and the question contains the message.
+        let guard = Authorizer::of(&self.state);
+        let members = clients
+            .producers
+            .connections_from(half.group, turn, |member| {
+                let producer = Principal::of_client(guard.as_ref(), member);
+                producer.may(request_code::END_TRANSACTION, published(half.topic))
+            });
+        let mut found = ProducerAvailability::Absent;
+        for id in members {
+            if let Some(session) = clients.connections.session(id) {
+                return ProducerAvailability::Ready(ProducerChannel::Grpc(session));
+            }
+            match clients.connections.get(id).filter(|one| one.is_open()) {
+                Some(one) if one.unsent_bytes() < MAX_UNREAD => {
+                    return ProducerAvailability::Ready(ProducerChannel::Remoting(one));
+                }
+                Some(_) => found = ProducerAvailability::Busy,
+                None => {}
+            }
+        }
+        found
+    }
+}
+
+/// Half messages that are copied together.
+#[derive(Default)]
+struct HalfMessageMoveBatch {
+    moves: Vec<(Bytes, HalfMessageDestination)>,
+    bytes: usize,
+}
+
+/// The place of the copy that the producer is asked about.
+struct HalfMessagePosition {
+    queue_offset: i64,
+    phy_offset: i64,
+    store_timestamp: i64,
+    store_host: SocketAddr,
+}
+
+enum ProducerChannel {
+    Remoting(Arc<Connection>),
+    Grpc(Arc<dyn ClientSession>),
+}
+
+/// The producer of a group that can be asked, if any.
+enum ProducerAvailability {
+    Ready(ProducerChannel),
+    /// All producers of the group have too many unread bytes.
+    Busy,
+    Absent,
+}

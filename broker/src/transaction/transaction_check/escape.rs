@@ -1,0 +1,188 @@
+//! Half messages of a group without a master. A slave sends every open one to another master, where
+//! it becomes a new half message and the producer is asked. Its log stays unchanged. A returning
+//! master takes over the list of what was sent, and the committed offset of the half queue, which
+//! is all that survives a restart of the slave.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use broker_core::transaction::HalfMessageOffsets;
+use protocol::message::{property, remove_property};
+
+use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
+use crate::append::half_message::HalfMessage;
+use crate::transaction::half_queue::is_of_deleted_topic;
+
+/// Interval in which half messages that no other master has taken are sent again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Properties that refer to places in the log of this group.
+const POSITION_PROPERTIES: &[&str] = &[
+    property::REAL_TOPIC,
+    property::REAL_QID,
+    property::TRAN_PREPARED_QUEUE_OFFSET,
+];
+
+/// The message as its producer sent it, and how often the producer was asked. An upstream master
+/// continues this count; ours begins again.
+fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
+    let mut properties = half.record.properties.to_vec();
+    for name in POSITION_PROPERTIES {
+        remove_property(&mut properties, name);
+    }
+    EscapeMessage {
+        topic: half.topic,
+        queue_id: half.queue_id,
+        half: true,
+        record: half.record,
+        properties,
+    }
+}
+
+impl TransactionCheckService {
+    /// Sends open half messages until the thread is stopped.
+    pub(super) fn escape(&self, others: &dyn EscapeBridge) {
+        let table = &self.state.half_messages;
+        let mut failing = false;
+        while !self.is_stopped() {
+            let Some(sent) = self.escape_step(others) else {
+                std::thread::park_timeout(RETRY_AFTER);
+                continue;
+            };
+            match sent {
+                Ok(()) => failing = false,
+                Err(reason) if !std::mem::replace(&mut failing, true) => {
+                    tracing::warn!(
+                        reason,
+                        "no other master takes an open half message; it stays here until one does, or until the master is back"
+                    );
+                }
+                Err(_) => {}
+            }
+            table.wait_invalidated(self.worker.stopped(), RETRY_INTERVAL);
+        }
+    }
+
+    /// One pass of the thread. Returns `None` if the half messages cannot be read yet.
+    pub(crate) fn escape_step(&self, others: &dyn EscapeBridge) -> Option<Result<(), String>> {
+        let is_loaded = self.state.half_messages.is_loaded() || self.read_queues();
+        is_loaded.then(|| self.send_open(others))
+    }
+
+    /// Sends every open half message once. Returns the first reason why one of them was not taken.
+    fn send_open(&self, others: &dyn EscapeBridge) -> Result<(), String> {
+        let table = &self.state.half_messages;
+        let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let (mut from, mut result) = (0, Ok(()));
+        while !self.is_stopped() {
+            let offsets = table.open(from, end, BATCH_MESSAGES);
+            let Some(last) = offsets.last() else { break };
+            from = last + 1;
+            let mut records = Vec::with_capacity(offsets.len());
+            for offset in offsets {
+                match self.half_message_at(offset) {
+                    Some(record) => records.push(record),
+                    None => {
+                        tracing::warn!(offset, "an open half message is gone from the log");
+                        table.finish(
+                            HalfMessageOffsets {
+                                own: offset,
+                                origin: offset,
+                            },
+                            end,
+                        );
+                    }
+                }
+            }
+            // The original of a copy may have been committed or rolled back. If the log was cut
+            // behind a copy, both are open, and only one is sent.
+            let is_ended = |half: &HalfMessage<'_>| {
+                table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
+            };
+            let mut origins = HashSet::new();
+            let (halves, unsent): (Vec<_>, Vec<_>) = records
+                .iter()
+                .filter_map(|r| HalfMessage::parse(r))
+                .partition(|half| !is_ended(half) && origins.insert(half.offset.origin));
+            let messages: Vec<_> = halves.iter().map(outgoing).collect();
+            for (half, outcome) in halves.iter().zip(others.send(&messages)) {
+                match outcome {
+                    Ok(()) => {
+                        table.finish(half.offset, end);
+                        table.record_escaped(half.offset.own..half.offset.own + 1);
+                    }
+                    Err(reason) if result.is_ok() => result = Err(reason),
+                    Err(_) => {}
+                }
+            }
+            for half in unsent.iter().filter(|half| is_ended(half)) {
+                table.finish(half.offset, end);
+                table.mark_moved(half.offset, end);
+            }
+            self.commit_sent(end);
+        }
+        result
+    }
+
+    /// Commits the offset of the first half message that is still open here.
+    fn commit_sent(&self, end: i64) {
+        let metadata = &self.state.metadata;
+        let open = self.state.half_messages.open(0, end, 1);
+        let next = open.first().copied().unwrap_or(end);
+        let committed = metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
+        if committed.is_none_or(|committed| committed < next) {
+            metadata.offsets.commit(GROUP, TRANS_HALF_TOPIC, 0, next);
+            metadata.offsets.persist(&metadata.saver);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use protocol::message::{MessageRecord, find_property};
+
+    use super::*;
+    use crate::append::half_message::prepare;
+
+    #[test]
+    fn another_master_gets_the_message_as_the_producer_sent_it() {
+        let mut properties =
+            b"PGROUP\x01P\x02UNIQ_KEY\x01U\x02TRAN_MSG\x01true\x02DELAY\x013\x02".to_vec();
+        prepare(&mut properties, "T", 3);
+        let moved = b"TRAN_PREPARED_QUEUE_OFFSET\x015\x02TRANSACTION_CHECK_TIMES\x012\x02";
+        properties.extend_from_slice(moved);
+        let host = "10.0.0.1:10911".parse().unwrap();
+        let mut bytes = Vec::new();
+        MessageRecord {
+            queue_id: 0,
+            flag: 7,
+            queue_offset: 9,
+            physical_offset: 4_711,
+            sys_flag: 0,
+            born_timestamp: 1,
+            born_host: host,
+            store_timestamp: 2,
+            store_host: host,
+            reconsume_times: 0,
+            prepared_transaction_offset: 0,
+            body: b"x",
+            topic: TRANS_HALF_TOPIC.as_bytes(),
+            properties: &properties,
+        }
+        .encode(&mut bytes)
+        .unwrap();
+        let half = HalfMessage::parse(&bytes).unwrap();
+        let sent = outgoing(&half);
+        assert_eq!((sent.topic, sent.queue_id, sent.half), ("T", 3, true));
+        let property = |name| find_property(&sent.properties, name);
+        for gone in ["REAL_TOPIC", "REAL_QID", "TRAN_PREPARED_QUEUE_OFFSET"] {
+            assert_eq!(property(gone), None, "{gone}");
+        }
+        // The delay begins with the commit.
+        assert_eq!(property("DELAY"), Some(b"3".as_slice()));
+        assert_eq!(property("TRANSACTION_CHECK_TIMES"), Some(b"2".as_slice()));
+        assert_eq!(property("TRAN_MSG"), Some(b"true".as_slice()));
+    }
+}

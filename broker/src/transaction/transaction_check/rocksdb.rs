@@ -1,0 +1,104 @@
+//! Takes over the open transactions of an Apache broker with `transRocksDBEnable` (5.4 and newer,
+//! `TransMessageRocksDBStore`). Its half and op messages lie in two topics of their own, and
+//! RocksDB has only an index of them. The open ones are moved to the ordinary half queue, from
+//! where their producers are asked.
+
+use std::collections::BTreeSet;
+
+use broker_core::metadata::topic::{
+    ROCKSDB_TRANS_HALF_TOPIC, ROCKSDB_TRANS_OP_HALF_TOPIC, TRANS_HALF_TOPIC,
+};
+use broker_core::transaction::HalfMessageState;
+use protocol::message::{MessageRecordView, property, push_property};
+use store::{MessageStore, PutError};
+
+use super::{GROUP, TransactionCheckService};
+use crate::append::half_message::{HalfMessage, op_properties};
+use crate::append::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
+use crate::transaction::half_queue::is_of_deleted_topic;
+use crate::transaction::op_queue::positions;
+
+/// Property of an op message: the position of its half message in the log.
+const TRANS_OFFSET: &str = "TRANS_OFFSET";
+/// Upstream finds a half message in RocksDB by this property, its topic and its position.
+const TRANSACTION_ID: &str = "__transactionId__";
+
+fn finished_position(store: &MessageStore, op: u64) -> Option<u64> {
+    let bytes = store.record_at_known(op)?;
+    let record = MessageRecordView::parse(&bytes).ok()?;
+    let position = std::str::from_utf8(record.property(TRANS_OFFSET)?).ok()?;
+    position.parse().ok()
+}
+
+impl TransactionCheckService {
+    /// Returns false if this has to be repeated.
+    pub(super) fn take_over_from_rocksdb(&self) -> bool {
+        let (store, offsets) = (&self.state.store, &self.state.metadata.offsets);
+        let end = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, 0);
+        let from = offsets.query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0);
+        let from = from.unwrap_or(0);
+        if from >= end {
+            return true;
+        }
+        // Both queues are read in the order of the log, so only the open messages need memory.
+        let mut halves = positions(store, ROCKSDB_TRANS_HALF_TOPIC, from).peekable();
+        let mut open = BTreeSet::new();
+        for op in positions(store, ROCKSDB_TRANS_OP_HALF_TOPIC, 0) {
+            if self.is_stopped() {
+                return false;
+            }
+            open.extend(std::iter::from_fn(|| halves.next_if(|half| *half < op)));
+            if let Some(half) = finished_position(store, op) {
+                open.remove(&half);
+            }
+        }
+        open.extend(halves);
+        let era = self.state.acks.epoch();
+        let moved = open.iter().try_for_each(|at| self.move_to_half_queue(*at));
+        let is_written = self.state.wait_written(store.appended(), era);
+        if let Err(error) = moved {
+            tracing::debug!(%error, "open transactions of RocksDB are taken over later");
+        } else if is_written {
+            let open = open.len();
+            tracing::info!(open, "took over the transactions that were kept in RocksDB");
+            offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0, end);
+            return true;
+        }
+        false
+    }
+
+    /// The copy is appended together with the op message, so that it is made only once, and
+    /// Apache's broker does not ask about the original when it gets the store back.
+    fn move_to_half_queue(&self, position: u64) -> Result<(), PutError> {
+        let broker = &*self.state;
+        let bytes = broker.store.record_at_known(position).unwrap_or_default();
+        let record = MessageRecordView::parse(&bytes).ok();
+        let Some(half) = record.and_then(HalfMessage::of) else {
+            return Ok(());
+        };
+        if is_of_deleted_topic(broker, &half) {
+            return Ok(());
+        }
+        let half_topic = own_topic(broker, TRANS_HALF_TOPIC)?;
+        let op_topic = own_topic(broker, ROCKSDB_TRANS_OP_HALF_TOPIC)?;
+        let mut op = op_properties(HalfMessageState::Finished, 0);
+        for (name, value) in [
+            (TRANSACTION_ID, half.unique_key().unwrap_or_default()),
+            (TRANS_OFFSET, &position.to_string()),
+            (property::REAL_TOPIC, half.topic),
+        ] {
+            push_property(&mut op, name, value.as_bytes());
+        }
+        let properties = String::from_utf8_lossy(half.record.properties);
+        let messages = [
+            copy_of(&half.record, &half_topic, &properties),
+            InnerMessage {
+                properties: &String::from_utf8_lossy(&op),
+                ..of_broker(broker, &op_topic, &[0])
+            },
+        ];
+        append_inner(broker, &messages)?;
+        broker.store.drive();
+        Ok(())
+    }
+}
