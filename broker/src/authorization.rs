@@ -397,9 +397,9 @@ impl Principal {
     }
 
     /// The user who has registered a client.
-    pub(crate) fn of_client(guard: Option<&Authorizer>, client: &ClientChannelInfo) -> Self {
-        guard.map_or(Self::unrestricted(client.peer), |guard| {
-            guard.principal(
+    pub(crate) fn of_client(authorizer: Option<&Authorizer>, client: &ClientChannelInfo) -> Self {
+        authorizer.map_or(Self::unrestricted(client.peer), |authorizer| {
+            authorizer.principal(
                 ClientProtocol::Remoting,
                 client.peer,
                 client.user.as_deref(),

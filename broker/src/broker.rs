@@ -149,7 +149,7 @@ pub struct Broker {
     ha: Arc<HaService>,
     status: Arc<HealthProbeState>,
     stop: CancellationToken,
-    duties: MasterOnlyServices,
+    master_services: MasterOnlyServices,
     acting_master: Arc<ActingMaster>,
     compaction: Arc<CompactionService>,
     state_log: Arc<StateLogService>,
@@ -252,7 +252,7 @@ impl Broker {
                 return Err(error);
             }
         };
-        let duties = MasterOnlyServices::new(&state);
+        let master_services = MasterOnlyServices::new(&state);
         let broker = Arc::new(Self {
             context: Arc::new(BrokerServices {
                 state: Arc::clone(&state),
@@ -261,8 +261,8 @@ impl Broker {
             ha: Arc::new(HaService::new(failover)),
             status,
             stop: CancellationToken::new(),
-            acting_master: Arc::new(ActingMaster::new(&state, duties.clone())),
-            duties,
+            acting_master: Arc::new(ActingMaster::new(&state, master_services.clone())),
+            master_services,
             compaction: Arc::new(CompactionService::new(&state)),
             state_log: Arc::new(StateLogService::new(&state)),
             tasks: Mutex::default(),
@@ -306,7 +306,7 @@ impl Broker {
             broker.stop.clone(),
         ));
         broker.serve_clients(listeners);
-        broker.spawn_duties();
+        broker.spawn_periodic_tasks();
         state.node.enter(BrokerLifecyclePhase::Running);
         Ok(broker)
     }
@@ -416,14 +416,14 @@ impl Broker {
         let first = roles.borrow_and_update().role;
         if first == ReplicaRole::Master {
             state.prepare_to_lead();
-            let started = self.duties.start(&DueMessageDestination::OwnLog);
+            let started = self.master_services.start(&DueMessageDestination::OwnLog);
             started.map_err(BrokerStartError::Thread)?;
         }
         state.timers.start().map_err(BrokerStartError::Thread)?;
         self.acting_master
             .start()
             .map_err(BrokerStartError::Thread)?;
-        let (stop, duties) = (self.stop.clone(), self.duties.clone());
+        let (stop, master_services) = (self.stop.clone(), self.master_services.clone());
         let mut played = first;
         self.spawn(async move {
             loop {
@@ -436,12 +436,12 @@ impl Broker {
                 if std::mem::replace(&mut played, role) == role && role == ReplicaRole::Slave {
                     continue;
                 }
-                let duties = duties.clone();
+                let master_services = master_services.clone();
                 // `stop` waits for threads, so call it on a thread that may block.
                 let played = tokio::task::spawn_blocking(move || match role {
-                    ReplicaRole::Master => duties.start(&DueMessageDestination::OwnLog),
+                    ReplicaRole::Master => master_services.start(&DueMessageDestination::OwnLog),
                     ReplicaRole::Slave | ReplicaRole::Undecided => {
-                        duties.stop();
+                        master_services.stop();
                         Ok(())
                     }
                 });
@@ -457,15 +457,15 @@ impl Broker {
         self.tasks.lock().push(tokio::spawn(task));
     }
 
-    fn spawn_duties(&self) {
+    fn spawn_periodic_tasks(&self) {
         let (broker, stop) = (Arc::clone(&self.state), self.stop.clone());
         self.spawn(async move {
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    () = broker.held.next_deadline() => {}
+                    () = broker.suspended_polls.next_deadline() => {}
                 }
-                let expired = broker.held.expired(Instant::now());
+                let expired = broker.suspended_polls.expired(Instant::now());
                 if !expired.is_empty() {
                     pull::resume(&broker, expired);
                 }
@@ -555,11 +555,13 @@ impl Broker {
             ..
         } = &*self.state;
         self.acting_master.stop();
-        self.duties.stop();
+        self.master_services.stop();
         self.compaction.stop();
         if let Some(metrics) = self.state.timer_metrics() {
             let config = self.state.node.settings.root.join("config");
-            metadata.saver.save(config.join("timermetrics"), metrics);
+            metadata
+                .config_writer
+                .save(config.join("timermetrics"), metrics);
         }
         timers.stop();
         self.ha.stop();
@@ -574,13 +576,13 @@ impl Broker {
                 tracing::error!(error, "the light queues could not be exported");
             }
         }
-        metadata.offsets.persist(&metadata.saver);
+        metadata.offsets.persist(&metadata.config_writer);
         metadata.groups.persist();
         metadata.topics.persist();
-        if !metadata.saver.flush() {
+        if !metadata.config_writer.flush() {
             tracing::error!("some config files could not be written");
         }
-        metadata.saver.stop();
+        metadata.config_writer.stop();
         store.shutdown();
         self.status.stop();
         for thread in std::mem::take(&mut *self.threads.lock()) {
@@ -641,15 +643,15 @@ pub(crate) fn listen_to_store(
 /// Called when new messages can be read: wakes everything that waits for them.
 fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[MessageArrival]) {
     let metadata = &state.metadata;
-    if state.node.role.role() == ReplicaRole::Slave && !metadata.agreement.is_shared() {
+    if state.node.role.role() == ReplicaRole::Slave && !metadata.committer.is_shared() {
         state
-            .copies
+            .metadata_sync
             .on_messages_arrived(&metadata.topics.table(), arrivals);
     }
     state.schedule.on_messages_arrived(arrivals);
     state.timers.on_messages_arrived(arrivals);
-    state.lite.arrived(arrivals, &state.held);
-    let woken = state.held.arrived(&state.store, arrivals);
+    state.lite.arrived(arrivals, &state.suspended_polls);
+    let woken = state.suspended_polls.arrived(&state.store, arrivals);
     if woken.len() > MAX_INLINE_WAKEUPS {
         pull::resume_on_blocking_pool(state, woken);
     } else if !woken.is_empty() {
@@ -680,43 +682,43 @@ pub(crate) fn build(
     BrokerStartError,
 > {
     let raw = settings.raw.clone();
-    let saver = Arc::new(config_writer(&store)?);
+    let config_writer = Arc::new(start_config_writer(&store)?);
     let file = |name: &str| -> PathBuf { settings.root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
     let (registrar, pending) = NamesrvRegistrar::new();
-    let committer = Arc::new(LocalMetadataCommitter::new(Arc::clone(&saver)));
-    let agreement: Arc<dyn MetadataCommitter> = match &tables {
+    let local_committer = Arc::new(LocalMetadataCommitter::new(Arc::clone(&config_writer)));
+    let committer: Arc<dyn MetadataCommitter> = match &tables {
         Some(tables) => Arc::clone(tables) as _,
-        None => Arc::clone(&committer) as _,
+        None => Arc::clone(&local_committer) as _,
     };
     let topics = Arc::new(TopicConfigManager::load(
         file("topics.json"),
         &raw,
-        Arc::clone(&saver),
+        Arc::clone(&config_writer),
         Arc::clone(&clock),
         registrar.clone(),
-        Arc::clone(&agreement),
+        Arc::clone(&committer),
     )?);
     let groups = SubscriptionGroupManager::load(
         file("subscriptionGroup.json"),
-        Arc::clone(&saver),
+        Arc::clone(&config_writer),
         Arc::clone(&clock),
-        Arc::clone(&agreement),
+        Arc::clone(&committer),
     )?
     .with_light_queues(raw.enable_lmq);
     let users = UserManager::load(
         file("users.json"),
         settings.authentication.clone(),
-        Arc::clone(&saver),
+        Arc::clone(&config_writer),
         Arc::clone(&clock),
-        Arc::clone(&agreement),
+        Arc::clone(&committer),
     )?;
     if let Some(tables) = &tables {
         tables.begin_with(topics.rows(), groups.rows(), users.rows());
     }
     let request_modes = Arc::new(MessageRequestModeManager::load(
         file("messageRequestMode.json"),
-        Arc::clone(&saver),
+        Arc::clone(&config_writer),
     )?);
     let offsets = Arc::new(ConsumerOffsetManager::load_of_two(
         &settings.root.join("config"),
@@ -741,7 +743,7 @@ pub(crate) fn build(
         Arc::clone(&store),
         Arc::clone(&clock),
         delivery(),
-        Arc::clone(&saver),
+        Arc::clone(&config_writer),
         raw.flush_delay_offset_interval.into(),
     )?
     .with_timers(
@@ -782,8 +784,8 @@ pub(crate) fn build(
         offsets,
         request_modes,
         users: Arc::new(users),
-        agreement,
-        saver,
+        committer,
+        config_writer,
     };
     let state = BrokerState::new(
         node,
@@ -794,12 +796,12 @@ pub(crate) fn build(
         Arc::new(schedule),
         Arc::new(timers),
     );
-    load_state_log(&state, committer)?;
+    load_state_log(&state, local_committer)?;
     Ok((Arc::new(state), pending))
 }
 
 /// A broker whose store has no threads is simulated, and has none for its files either.
-fn config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
+fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
     if store.config().background_threads {
         ConfigFileWriter::start().map_err(BrokerStartError::Thread)
     } else {
@@ -832,7 +834,7 @@ fn load_state_log(
         }
         result => result,
     };
-    if !tables.agreement.is_shared() {
+    if !tables.committer.is_shared() {
         let settings = &state.node.settings;
         let is_foreign = |name| config_file::is_foreign(&settings.root.join("config").join(name));
         if is_foreign("topics.json") || is_foreign("subscriptionGroup.json") {
@@ -851,7 +853,10 @@ fn load_state_log(
     catch_up()?;
     if !log.is_attached() {
         // From now on the file says which snapshots are newer than it.
-        state.metadata.offsets.persist(&state.metadata.saver);
+        state
+            .metadata
+            .offsets
+            .persist(&state.metadata.config_writer);
     }
     Ok(())
 }

@@ -79,11 +79,11 @@ impl MasterOnlyServices {
     pub(crate) fn start(&self, target: &DueMessageDestination) -> io::Result<()> {
         self.0
             .iter()
-            .try_for_each(|duty| duty.activate(target.clone()))
+            .try_for_each(|service| service.activate(target.clone()))
     }
 
     /// Stops everything and waits for the end.
     pub(crate) fn stop(&self) {
-        self.0.iter().for_each(|duty| duty.deactivate());
+        self.0.iter().for_each(|service| service.deactivate());
     }
 }

@@ -126,7 +126,7 @@ async fn round(broker: &BrokerState, must_announce: &mut bool) -> bool {
         set_own_queues(broker, topic, &mut queues);
         Some(queues)
     };
-    let since = broker.metadata.agreement.current_version();
+    let since = broker.metadata.committer.current_version();
     match broker.metadata.topics.update_order_queues(own, next) {
         Ok(false) => is_complete,
         Ok(true) => broker.wait_for_metadata(since).await.is_ok() && is_complete,

@@ -124,7 +124,7 @@ pub fn start(
 struct NamesrvRegistrationTarget {
     /// The name as it is written in `namesrvAddr`.
     name: String,
-    outage: LogThrottle,
+    log_throttle: LogThrottle,
     /// The connection of the last registration. When it closes, the name server removes the broker.
     connection: Option<Arc<Connection>>,
     retry: Duration,
@@ -138,7 +138,7 @@ struct NamesrvRegistrationTarget {
     /// Topics that changed while a registration was in flight.
     changed: BTreeSet<String>,
     /// The number of the last topic change that this name server has.
-    told: u64,
+    last_change: u64,
     /// The broker id under which this name server has registered the broker.
     broker_id: i64,
     /// The master's address in the last response to this slave, and the time of that answer.
@@ -149,14 +149,14 @@ impl NamesrvRegistrationTarget {
     fn new(name: String, now: Instant) -> Self {
         Self {
             name,
-            outage: LogThrottle::default(),
+            log_throttle: LogThrottle::default(),
             connection: None,
             retry: FIRST_RETRY,
             next: now,
             in_flight: false,
             again: false,
             changed: BTreeSet::new(),
-            told: 0,
+            last_change: 0,
             broker_id: -1,
             master: None,
         }
@@ -167,7 +167,10 @@ impl NamesrvRegistrationTarget {
     }
 
     fn failed(&mut self, address: SocketAddr, error: &str) {
-        if self.outage.record_failure(std::time::Instant::now(), error) {
+        if self
+            .log_throttle
+            .record_failure(std::time::Instant::now(), error)
+        {
             let name = match address.to_string() {
                 address if address == self.name => address,
                 address => format!("{} ({address})", self.name),
@@ -183,7 +186,7 @@ impl NamesrvRegistrationTarget {
 struct NamesrvRegistrationOutcome {
     address: SocketAddr,
     /// The number of the last topic change that it contained.
-    told: u64,
+    last_change: u64,
     /// The broker id that it used.
     broker_id: i64,
     result: Result<RegistrationResponse, String>,
@@ -237,8 +240,8 @@ impl MissingMasterTracker {
             self.0 = None;
             return false;
         }
-        let (since, outage) = self.0.get_or_insert_with(|| (now, LogThrottle::default()));
-        now.duration_since(*since) >= MASTER_ABSENCE_GRACE && outage.record_failure(now, "")
+        let (since, log_throttle) = self.0.get_or_insert_with(|| (now, LogThrottle::default()));
+        now.duration_since(*since) >= MASTER_ABSENCE_GRACE && log_throttle.record_failure(now, "")
     }
 }
 
@@ -388,8 +391,8 @@ impl NamesrvRegistrationWorker {
                 }
                 Err(error) => {
                     self.note_error(format!("cannot resolve {name}: {error}"));
-                    let outage = self.unresolved.entry(name.clone()).or_default();
-                    if outage.record_failure(now.into_std(), &error) {
+                    let log_throttle = self.unresolved.entry(name.clone()).or_default();
+                    if log_throttle.record_failure(now.into_std(), &error) {
                         tracing::warn!(
                             "not registered with the name server {name} of namesrvAddr: {error}. Clients that use it do not find this broker's topics. The broker keeps trying. Write host:port, several separated by a semicolon, such as namesrvAddr=10.0.0.1:9876;10.0.0.2:9876"
                         );
@@ -594,7 +597,7 @@ impl NamesrvRegistrationWorker {
         let period = Duration::from_millis(period.clamp(*PERIOD_MS.start(), *PERIOD_MS.end()));
         let NamesrvRegistrationOutcome {
             address,
-            told,
+            last_change,
             broker_id,
             result,
         } = outcome;
@@ -606,14 +609,16 @@ impl NamesrvRegistrationWorker {
         server.in_flight = false;
         match result {
             Ok(registered) => {
-                let down = server.outage.record_success(std::time::Instant::now());
+                let down = server
+                    .log_throttle
+                    .record_success(std::time::Instant::now());
                 if !server.is_registered() || server.broker_id != broker_id {
                     let after = down.map(tracing::field::debug);
                     tracing::info!(%address, broker_id, after, "registered with the name server");
                 }
                 server.connection = Some(registered.connection);
                 server.broker_id = broker_id;
-                server.told = told;
+                server.last_change = last_change;
                 server.retry = FIRST_RETRY;
                 let looks_for_master = role.role == ReplicaRole::Slave
                     && registered
@@ -672,7 +677,7 @@ impl NamesrvRegistrationWorker {
             let mut master = reported_master(words, &role.master, &broker.node.address());
             // A name server that has just restarted does not know the master for a while. If the
             // master answers this slave, its address is kept.
-            if master.address.is_none() && broker.copies.is_master_reachable() {
+            if master.address.is_none() && broker.metadata_sync.is_master_reachable() {
                 master = role.master.clone();
             }
             if role.master != master {
@@ -770,12 +775,12 @@ impl NamesrvRegistrationWorker {
             *self.state.last_error.lock() = None;
         }
         // Without a name server there is nothing to wait for.
-        let told = self
+        let last_change = self
             .servers
             .values()
             .filter(|s| s.is_registered())
-            .map(|s| s.told);
-        let settled = told.min().unwrap_or(self.changes);
+            .map(|s| s.last_change);
+        let settled = last_change.min().unwrap_or(self.changes);
         self.state.settled.store(settled, Ordering::Release);
         self.state.moved.notify_waiters();
     }
@@ -859,11 +864,11 @@ impl RegistrationRequest {
     fn new(
         broker: &BrokerState,
         role: &ReplicaRoleState,
-        told: RegistrationTopics<'_>,
+        scope: RegistrationTopics<'_>,
         changes: u64,
     ) -> Self {
         let table = broker.metadata.topics.snapshot();
-        let topics: Arc<[Arc<Topic>]> = match told {
+        let topics: Arc<[Arc<Topic>]> = match scope {
             RegistrationTopics::All => table.sorted().into(),
             RegistrationTopics::Some(names) => {
                 let names: BTreeSet<&String> = names.iter().collect();
@@ -913,7 +918,7 @@ impl RegistrationRequest {
             question,
             version,
             topics,
-            whole: matches!(told, RegistrationTopics::All),
+            whole: matches!(scope, RegistrationTopics::All),
             allowed: config.broker_permission,
         }
     }
@@ -994,7 +999,7 @@ impl RegistrationRequest {
     ) -> NamesrvRegistrationOutcome {
         NamesrvRegistrationOutcome {
             address,
-            told: self.changes,
+            last_change: self.changes,
             broker_id: self.broker_id,
             result: self
                 .try_send(&client, &address.to_string(), timeout, first)
@@ -1044,7 +1049,7 @@ impl RegistrationRequest {
                     .map_err(|e| format!("answer to a registration: {e}"))?,
             )
         };
-        let told = |field| {
+        let ext_field = |field| {
             response
                 .ext(field)
                 .filter(|a| !a.is_empty())
@@ -1054,8 +1059,8 @@ impl RegistrationRequest {
             connection,
             ordered,
             master: Some(MasterAddress {
-                address: told("masterAddr"),
-                ha_address: told("haServerAddr"),
+                address: ext_field("masterAddr"),
+                ha_address: ext_field("haServerAddr"),
             }),
         })
     }
@@ -1303,23 +1308,23 @@ mod tests {
             master(Some("2:1"), Some("2:2")),
         );
         let none = master(None, None);
-        let told = |words: Vec<(Instant, MasterAddress)>, before: &MasterAddress| {
+        let chosen = |words: Vec<(Instant, MasterAddress)>, before: &MasterAddress| {
             reported_master(words.into_iter(), before, "9:9")
         };
-        assert_eq!(told(vec![(new, b.clone()), (old, a.clone())], &none), b);
+        assert_eq!(chosen(vec![(new, b.clone()), (old, a.clone())], &none), b);
         assert_eq!(
-            told(vec![(old, a.clone()), (new, none.clone())], &none),
+            chosen(vec![(old, a.clone()), (new, none.clone())], &none),
             a,
             "a name server that just began knows less, not more"
         );
         assert_eq!(
-            told(vec![(new, none.clone())], &a),
+            chosen(vec![(new, none.clone())], &a),
             master(None, Some("1:2")),
             "the stream is kept"
         );
-        assert_eq!(told(vec![], &a), a);
+        assert_eq!(chosen(vec![], &a), a);
         assert_eq!(
-            told(vec![(new, master(Some("9:9"), Some("9:8")))], &none),
+            chosen(vec![(new, master(Some("9:9"), Some("9:8")))], &none),
             none,
             "nobody is his own master"
         );

@@ -51,8 +51,8 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
         broker.routes.invalidate();
         if before == ReplicaRole::Master && now != ReplicaRole::Master {
             // Their consumers ask again, and are forwarded.
-            pull::resume_on_blocking_pool(broker, broker.held.take_all());
-            broker.held.wake_all_pops();
+            pull::resume_on_blocking_pool(broker, broker.suspended_polls.take_all());
+            broker.suspended_polls.wake_all_pops();
         }
         before = now;
     }

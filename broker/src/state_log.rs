@@ -70,7 +70,7 @@ impl StateLogService {
     /// Writes Apache's JSON files.
     pub(crate) fn export(&self) {
         let metadata = &self.state.metadata;
-        metadata.offsets.persist(&metadata.saver);
+        metadata.offsets.persist(&metadata.config_writer);
         self.state.schedule.persist_logged();
     }
 }

@@ -88,7 +88,7 @@ impl MasterSlavePair {
         };
         eventually("the slave follows", async || pair.has_slave()).await;
         eventually("the tables", async || {
-            pair.slave.state.copies.is_master_reachable()
+            pair.slave.state.metadata_sync.is_master_reachable()
         })
         .await;
         pair
@@ -472,7 +472,7 @@ async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
             );
             acknowledged.insert(body, queue_position(&response));
         }
-        assert!(pair.has_slave() && pair.slave.state.copies.is_master_reachable());
+        assert!(pair.has_slave() && pair.slave.state.metadata_sync.is_master_reachable());
     }
     pair.assert_replicated(&acknowledged).await;
     pair.stop().await;

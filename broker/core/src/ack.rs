@@ -88,14 +88,14 @@ pub enum SendAckPayload {
     /// The complete frame, for a request that is no send.
     Frame(Box<Bytes>),
     /// Nothing is sent. A waiting task gets the code and the remark.
-    Told(Arc<SendAckNotifier>),
+    Notifier(Arc<SendAckNotifier>),
 }
 
 /// The outcome for a task that waits for the log.
 #[derive(Debug, Default)]
 pub struct SendAckNotifier {
     outcome: OnceLock<(i32, Option<String>)>,
-    told: Notify,
+    notify: Notify,
 }
 
 impl PartialEq for SendAckNotifier {
@@ -108,11 +108,11 @@ impl Eq for SendAckNotifier {}
 
 impl SendAckNotifier {
     /// Wakes the task with this response code.
-    pub fn tell(&self, code: i32, remark: Option<&str>) {
+    pub fn complete(&self, code: i32, remark: Option<&str>) {
         let remark =
             remark.or((code == response_code::SYSTEM_ERROR).then_some(COMMIT_UNKNOWN_REMARK));
         let _ = self.outcome.set((code, remark.map(str::to_owned)));
-        self.told.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits for the outcome: a response code and a remark.
@@ -121,7 +121,7 @@ impl SendAckNotifier {
             if let Some(outcome) = self.outcome.get() {
                 return outcome.clone();
             }
-            self.told.notified().await;
+            self.notify.notified().await;
         }
     }
 }
@@ -142,7 +142,7 @@ pub struct SendAck {
     /// Position of the (first) message in the log.
     pub phy_offset: u64,
     /// The content of the response.
-    pub said: SendAckPayload,
+    pub payload: SendAckPayload,
     /// End of the last message in the log.
     pub end: u64,
     /// Bytes of the request, which count as in flight until the response is sent.
@@ -150,14 +150,14 @@ pub struct SendAck {
     /// When the request was read.
     pub started: Instant,
     /// The value of [`PendingSendAckTable::epoch`] before the message was appended.
-    pub era: u64,
+    pub epoch: u64,
 }
 
 impl SendAck {
-    /// For a task that waits for the records up to `end`, which it has appended in this era.
-    pub fn told(
-        told: Arc<SendAckNotifier>,
-        (end, era): (u64, u64),
+    /// For a task that waits for the records up to `end`, which it has appended in this epoch.
+    pub fn with_notifier(
+        notifier: Arc<SendAckNotifier>,
+        (end, epoch): (u64, u64),
         bytes: usize,
         started: Instant,
     ) -> Self {
@@ -168,11 +168,11 @@ impl SendAck {
             queue_id: 0,
             queue_offset: 0,
             phy_offset: 0,
-            said: SendAckPayload::Told(told),
+            payload: SendAckPayload::Notifier(notifier),
             end,
             bytes,
             started,
-            era,
+            epoch,
         }
     }
 }
@@ -188,7 +188,7 @@ pub struct PendingSendAck {
 
 #[derive(Debug)]
 struct QueuedSendAck {
-    /// `None` if a task waits, see [`SendAckPayload::Told`].
+    /// `None` if a task waits, see [`SendAckPayload::Notifier`].
     connection: Option<Arc<Connection>>,
     answer: SendAck,
 }
@@ -254,7 +254,7 @@ impl SendResponseEncoder {
         };
         let usual = code == response_code::SUCCESS
             && response.serialize_type == SerializeType::Json
-            && response.said == SendAckPayload::Message
+            && response.payload == SendAckPayload::Message
             && remark.is_none();
         if usual {
             let SendAck {
@@ -268,17 +268,17 @@ impl SendResponseEncoder {
                 .usual
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
-        match &response.said {
+        match &response.payload {
             SendAckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
             }
-            SendAckPayload::Told(told) => return told.tell(code, remark),
+            SendAckPayload::Notifier(notifier) => return notifier.complete(code, remark),
             _ => {}
         }
         ids.clear();
         self.push_id(ids, response.phy_offset);
         let (mut transaction_id, mut recall_handle) = (None, None);
-        match &response.said {
+        match &response.payload {
             SendAckPayload::Message => {}
             SendAckPayload::Batch(more) => {
                 for offset in more {
@@ -288,7 +288,7 @@ impl SendResponseEncoder {
             }
             SendAckPayload::HalfMessage(id) => transaction_id = Some(&**id),
             SendAckPayload::Waiting(handle) => recall_handle = Some(&**handle),
-            SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Told(_) => {
+            SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Notifier(_) => {
                 let ended = RemotingCommand {
                     opaque: response.opaque,
                     serialize_type: response.serialize_type,
@@ -320,7 +320,7 @@ impl SendResponseEncoder {
 /// How far the log was when an epoch ended.
 #[derive(Debug)]
 struct EndedAckEpoch {
-    era: u64,
+    epoch: u64,
     marks: CommitLogWatermarks,
     replicated: u64,
 }
@@ -330,7 +330,7 @@ impl EndedAckEpoch {
     /// The end 0 stands for a request without records, whose decision may be outdated.
     fn has_committed(&self, level: SendAckLevel, answer: &SendAck) -> bool {
         let reached = level.reached(&self.marks, self.replicated);
-        answer.era == self.era && (1..=reached.min(self.marks.confirm)).contains(&answer.end)
+        answer.epoch == self.epoch && (1..=reached.min(self.marks.confirm)).contains(&answer.end)
     }
 }
 
@@ -347,8 +347,8 @@ pub struct PendingSendAckTable {
     /// Code and remark for a send whose slaves have not answered in time.
     not_replicated: (i32, &'static str),
     bytes: AtomicI64,
-    era: AtomicU64,
-    /// The last epoch, until this broker is master again. Locked while `era` changes.
+    epoch: AtomicU64,
+    /// The last epoch, until this broker is master again. Locked while `epoch` changes.
     ended: Mutex<Option<EndedAckEpoch>>,
     writer: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
@@ -366,7 +366,7 @@ impl PendingSendAckTable {
             replicates: AtomicBool::new(false),
             not_replicated: (response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED),
             bytes: AtomicI64::new(0),
-            era: AtomicU64::new(0),
+            epoch: AtomicU64::new(0),
             ended: Mutex::default(),
             writer: ArcSwap::from_pointee(writer),
             metrics,
@@ -423,7 +423,7 @@ impl PendingSendAckTable {
         Some(back)
     }
 
-    /// The same for a [`SendAck::told`].
+    /// The same for a [`SendAck::with_notifier`].
     pub fn wait_detached(
         &self,
         level: SendAckLevel,
@@ -443,12 +443,12 @@ impl PendingSendAckTable {
         if SendAckLevel::REPLICATED.contains(&level) {
             self.replicates.store(true, Ordering::SeqCst);
         }
-        let (end, bytes, era) = (answer.end, answer.bytes, answer.era);
+        let (end, bytes, epoch) = (answer.end, answer.bytes, answer.epoch);
         let waiting = QueuedSendAck { connection, answer };
         // This is counted first, because another thread may send the response at any time.
         self.bytes.fetch_add(count(bytes), Ordering::Relaxed);
         let current = || {
-            if self.epoch() == era {
+            if self.epoch() == epoch {
                 reached()
             } else {
                 u64::MAX
@@ -491,7 +491,7 @@ impl PendingSendAckTable {
 
     /// Incremented each time the outcome of the waiting sends becomes unknown.
     pub fn epoch(&self) -> u64 {
-        self.era.load(Ordering::Acquire)
+        self.epoch.load(Ordering::Acquire)
     }
 
     /// Answers the waiting sends that these positions do not cover with "outcome unknown", because
@@ -500,7 +500,7 @@ impl PendingSendAckTable {
     pub fn begin_epoch(&self, marks: CommitLogWatermarks, replicated: u64) {
         let mut ended = self.ended.lock();
         *ended = Some(EndedAckEpoch {
-            era: self.era.fetch_add(1, Ordering::AcqRel),
+            epoch: self.epoch.fetch_add(1, Ordering::AcqRel),
             marks,
             replicated,
         });
@@ -521,7 +521,7 @@ impl PendingSendAckTable {
             let ended = self.ended.lock();
             (ended.as_ref()).is_some_and(|ended| ended.has_committed(level, &answer))
         };
-        if answer.era == self.epoch() || was_committed() {
+        if answer.epoch == self.epoch() || was_committed() {
             return answer;
         }
         SendAck {
@@ -668,11 +668,11 @@ mod tests {
             queue_id: 3,
             queue_offset: 7,
             phy_offset: end - 100,
-            said: SendAckPayload::Message,
+            payload: SendAckPayload::Message,
             end,
             bytes: 100,
             started: Instant::now(),
-            era: 0,
+            epoch: 0,
         }
     }
 
@@ -823,7 +823,7 @@ mod tests {
         let table = table();
         let mut out = BytesMut::new();
         let batch = SendAck {
-            said: SendAckPayload::Batch(Box::new([0x1234])),
+            payload: SendAckPayload::Batch(Box::new([0x1234])),
             ..answer(1, 100)
         };
         table
@@ -840,10 +840,10 @@ mod tests {
     #[test]
     fn answers_of_transactions_are_those_of_upstream() {
         let table = table();
-        let written = |said: SendAckPayload, code: i32| {
+        let written = |payload: SendAckPayload, code: i32| {
             let mut out = BytesMut::new();
             let answer = SendAck {
-                said,
+                payload,
                 ..answer(1, 100)
             };
             let ids = &mut String::new();

@@ -179,7 +179,7 @@ impl std::fmt::Debug for ConfigFileContent {
 struct ConfigWriterState {
     pending: BTreeMap<PathBuf, ConfigFileContent>,
     /// The files whose last write has failed.
-    outages: BTreeMap<PathBuf, LogThrottle>,
+    log_throttles: BTreeMap<PathBuf, LogThrottle>,
     writing: bool,
     failed: bool,
     stopped: bool,
@@ -307,8 +307,8 @@ impl ConfigWriterShared {
         });
         state.writing = false;
         if let Err(error) = result {
-            let outage = state.outages.entry(path.clone()).or_default();
-            if outage.record_failure(Instant::now(), &error.to_string()) {
+            let log_throttle = state.log_throttles.entry(path.clone()).or_default();
+            if log_throttle.record_failure(Instant::now(), &error.to_string()) {
                 tracing::error!(
                     "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
                     path.display()
@@ -319,7 +319,7 @@ impl ConfigWriterShared {
                 .entry(path)
                 .or_insert(ConfigFileContent::Ready(text));
             state.failed = true;
-        } else if state.outages.remove(&path).is_some() {
+        } else if state.log_throttles.remove(&path).is_some() {
             tracing::info!("{} is written again", path.display());
         }
         true
@@ -390,17 +390,17 @@ mod tests {
     #[test]
     fn the_saver_writes_the_newest_text_and_reports_a_failure() {
         let directory = tempfile::tempdir().unwrap();
-        let saver = ConfigFileWriter::start().unwrap();
+        let config_writer = ConfigFileWriter::start().unwrap();
         let path = directory.path().join("a.json");
         for n in 0..100 {
-            saver.save(path.clone(), format!("{{\"n\":{{\"n\":{n}}}}}"));
+            config_writer.save(path.clone(), format!("{{\"n\":{{\"n\":{n}}}}}"));
         }
-        assert!(saver.flush());
+        assert!(config_writer.flush());
         assert_eq!(read::<TestTable>(&path).unwrap().unwrap()["n"]["n"], 99);
         let blocked = directory.path().join("file");
         fs::write(&blocked, "x").unwrap();
-        saver.save(blocked.join("b.json"), "{}".to_owned());
-        assert!(!saver.flush());
-        saver.stop();
+        config_writer.save(blocked.join("b.json"), "{}".to_owned());
+        assert!(!config_writer.flush());
+        config_writer.stop();
     }
 }

@@ -26,7 +26,7 @@ use crate::delay::timers::TimerMessageService;
 use crate::filter::FilterCache;
 use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
-use crate::metadata::committer::{MetadataCommitEra, MetadataCommitUnknown, MetadataCommitter};
+use crate::metadata::committer::{MetadataCommitEpoch, MetadataCommitUnknown, MetadataCommitter};
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::subscription::SubscriptionGroupManager;
@@ -84,11 +84,11 @@ pub struct BrokerState {
     /// Sends whose responses wait for the log.
     pub acks: PendingSendAckTable,
     /// Pulls that wait for messages.
-    pub held: PullRequestHoldService,
+    pub suspended_polls: PullRequestHoldService,
     /// How much consumers read from the old part of the log.
     pub cold_reads: ColdReadLimiter,
     /// The parsed filters of consumers.
-    pub expressions: FilterCache,
+    pub filters: FilterCache,
     /// Delivers delayed messages.
     pub schedule: Arc<ScheduleMessageService>,
     /// Which half messages of transactions are still open.
@@ -104,9 +104,9 @@ pub struct BrokerState {
     /// In controller mode: this broker as a member of its group.
     pub election: OnceLock<Arc<ElectionState>>,
     /// On a slave: the connection to its master.
-    pub link: HaClientState,
+    pub ha_client: HaClientState,
     /// On a slave: the state of its copies of the master's metadata.
-    pub copies: MetadataSyncState,
+    pub metadata_sync: MetadataSyncState,
     /// On a slave: whether it acts for its master.
     pub acting: ActingMasterState,
     /// Connections to other masters, for replies to producers that only they know, and for messages
@@ -136,9 +136,9 @@ pub struct BrokerMetadata {
     /// Users of 5.3 and their permissions.
     pub users: Arc<UserManager>,
     /// Decides changes of topics, groups and users.
-    pub agreement: Arc<dyn MetadataCommitter>,
+    pub committer: Arc<dyn MetadataCommitter>,
     /// Writes the JSON files.
-    pub saver: Arc<ConfigFileWriter>,
+    pub config_writer: Arc<ConfigFileWriter>,
 }
 
 /// Connected clients.
@@ -286,16 +286,16 @@ impl BrokerState {
             state_log,
             clients,
             acks,
-            held: PullRequestHoldService::default(),
+            suspended_polls: PullRequestHoldService::default(),
             cold_reads: ColdReadLimiter::default(),
-            expressions: FilterCache::default(),
+            filters: FilterCache::default(),
             schedule,
             half_messages: HalfMessageTable::default(),
             leases: PopLeaseTable::default(),
             timers,
             election: OnceLock::new(),
-            link: HaClientState::default(),
-            copies: MetadataSyncState::default(),
+            ha_client: HaClientState::default(),
+            metadata_sync: MetadataSyncState::default(),
             acting: ActingMasterState::default(),
             masters,
             pools: RequestPools::new(),
@@ -307,8 +307,11 @@ impl BrokerState {
     /// queue of a lite topic.
     pub fn wake_consumers(&self, topic: &str, group: &str) {
         match protocol::lite::parse_queue_name(topic) {
-            Some((parent, name)) => self.lite.mark_ready(parent, group, name, &self.held),
-            None => self.held.wake_pop(topic, group),
+            Some((parent, name)) => {
+                self.lite
+                    .mark_ready(parent, group, name, &self.suspended_polls)
+            }
+            None => self.suspended_polls.wake_pop(topic, group),
         }
     }
 
@@ -318,14 +321,14 @@ impl BrokerState {
             |key| {
                 (key.parent, key.group) == (parent, group) && client.is_none_or(|c| c == key.client)
             },
-            &self.held,
+            &self.suspended_polls,
         );
     }
 
     /// Whether changes of topics and groups since then are durable, and the name servers know every
     /// topic.
-    pub fn is_metadata_published(&self, since: MetadataCommitEra) -> bool {
-        self.node.registrar.is_up_to_date() && self.metadata.agreement.is_committed(since)
+    pub fn is_metadata_published(&self, since: MetadataCommitEpoch) -> bool {
+        self.node.registrar.is_up_to_date() && self.metadata.committer.is_committed(since)
     }
 
     /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
@@ -333,15 +336,15 @@ impl BrokerState {
     /// `None` if the log has refused them for now.
     pub async fn wait_for_metadata(
         &self,
-        since: MetadataCommitEra,
+        since: MetadataCommitEpoch,
     ) -> Result<Option<u64>, MetadataCommitUnknown> {
         let mut end = Some(0);
-        if !self.metadata.agreement.is_shared() {
+        if !self.metadata.committer.is_shared() {
             let log = Arc::clone(&self.state_log);
             let logged = tokio::task::spawn_blocking(move || log.flush_metadata()).await;
             end = logged.ok().and_then(Result::ok);
         }
-        let agreed = self.metadata.agreement.wait_committed(since).await;
+        let agreed = self.metadata.committer.wait_committed(since).await;
         self.node.registrar.wait_up_to_date().await;
         agreed.map(|()| end)
     }
@@ -360,7 +363,7 @@ impl BrokerState {
         });
         let deleted = self.state_log.delete_topic(topic, entry_end);
         // Apache's broker would skip messages of a new topic with the old offsets.
-        self.metadata.offsets.persist(&self.metadata.saver);
+        self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_topic(topic);
         deleted
     }
@@ -368,7 +371,7 @@ impl BrokerState {
     /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
     pub fn purge_group(&self, group: &str, offsets: bool, entry_end: Option<u64>) {
         self.state_log.delete_group(group, offsets, entry_end);
-        self.metadata.offsets.persist(&self.metadata.saver);
+        self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_group(group);
     }
 
@@ -379,37 +382,37 @@ impl BrokerState {
         &self,
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        let (era, is_master) = (self.acks.epoch(), self.node.is_master());
+        let (epoch, is_master) = (self.acks.epoch(), self.node.is_master());
         let result = change()?;
         if is_master {
             self.state_log.flush().map_err(DurabilityError::from)?;
-            self.wait_durable(self.store.appended(), era)?;
-            self.wait_metadata_durable(era)?;
+            self.wait_durable(self.store.appended(), epoch)?;
+            self.wait_metadata_durable(epoch)?;
         }
         Ok(result)
     }
 
-    /// The same wait for changes of topics, groups and users, outside of a dledger group. `era` is
+    /// The same wait for changes of topics, groups and users, outside of a dledger group. `epoch` is
     /// [`PendingSendAckTable::epoch`] from before them.
-    pub async fn confirm_metadata(self: &Arc<Self>, era: u64) -> Result<(), DurabilityError> {
-        if self.metadata.agreement.is_shared() {
+    pub async fn confirm_metadata(self: &Arc<Self>, epoch: u64) -> Result<(), DurabilityError> {
+        if self.metadata.committer.is_shared() {
             return Ok(());
         }
         let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
         // If the pool refuses, the sender is dropped.
         let _ = self.pools.blocking.run(move || {
-            let _ = sender.send(state.wait_metadata_durable(era));
+            let _ = sender.send(state.wait_metadata_durable(epoch));
         });
         receiver.await.unwrap_or(Err(DurabilityError::Unconfirmed))
     }
 
     /// These records are also synced with `ASYNC_FLUSH`, as Apache's broker syncs its files.
-    fn wait_metadata_durable(&self, era: u64) -> Result<(), DurabilityError> {
+    fn wait_metadata_durable(&self, epoch: u64) -> Result<(), DurabilityError> {
         let end = self.state_log.flush_metadata()?;
         if !self.store.wait_flushed(end, INNER_PUT_TIMEOUT) {
             return Err(DurabilityError::Unconfirmed);
         }
-        self.wait_durable(end, era).map(drop)
+        self.wait_durable(end, epoch).map(drop)
     }
 
     /// How durable a record that ends here must be before its response, and the response code.
@@ -465,12 +468,12 @@ impl BrokerState {
     }
 
     /// Blocks until the log up to `end` is as safe as an acknowledged send. Returns the response
-    /// code of such a send: success, or SLAVE_NOT_AVAILABLE. `era` is
+    /// code of such a send: success, or SLAVE_NOT_AVAILABLE. `epoch` is
     /// [`PendingSendAckTable::epoch`] from before the append.
-    pub fn wait_durable(&self, end: u64, era: u64) -> Result<i32, DurabilityError> {
+    pub fn wait_durable(&self, end: u64, epoch: u64) -> Result<i32, DurabilityError> {
         let (level, code) = self.ack_level(&self.node.config(), false, end);
         self.store.drive();
-        let is_safe = self.wait_for_log(era, REPLICATION_POLL_INTERVAL, || {
+        let is_safe = self.wait_for_log(epoch, REPLICATION_POLL_INTERVAL, || {
             self.reached(level) >= end
         });
         is_safe.then_some(code).ok_or(DurabilityError::Unconfirmed)
@@ -633,21 +636,21 @@ impl BrokerState {
     }
 
     /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the
-    /// store has failed, or if the outcome has become unknown since `era`.
-    pub fn wait_written(&self, end: u64, era: u64) -> bool {
+    /// store has failed, or if the outcome has become unknown since `epoch`.
+    pub fn wait_written(&self, end: u64, epoch: u64) -> bool {
         self.store.drive();
-        self.wait_for_log(era, INNER_PUT_TIMEOUT, || {
+        self.wait_for_log(epoch, INNER_PUT_TIMEOUT, || {
             self.store.confirm_offset() >= end
         })
     }
 
     /// The same for any condition. It is checked when a watermark moves, and every `interval`.
-    fn wait_for_log(&self, era: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
+    fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
-            return era == self.acks.epoch();
+            return epoch == self.acks.epoch();
         }
         let is_done =
-            || is_reached() || self.store.poisoned().is_some() || self.acks.epoch() != era;
+            || is_reached() || self.store.poisoned().is_some() || self.acks.epoch() != epoch;
         self.node.clock.wait(&is_done, &mut || {
             let deadline = Instant::now() + INNER_PUT_TIMEOUT;
             self.written.waiting.fetch_add(1, Ordering::SeqCst);
@@ -659,7 +662,7 @@ impl BrokerState {
             drop(guard);
             self.written.waiting.fetch_sub(1, Ordering::SeqCst);
         });
-        is_reached() && era == self.acks.epoch()
+        is_reached() && epoch == self.acks.epoch()
     }
 
     /// Called when a watermark has moved. Sends the responses that were waiting for it, on this

@@ -81,8 +81,8 @@ impl HalfStateBitmap {
     }
 
     /// Sets the state of an existing message. Other offsets are ignored.
-    fn set(&mut self, offset: i64, fate: HalfMessageState) {
-        if fate != HalfMessageState::Finished {
+    fn set(&mut self, offset: i64, half_state: HalfMessageState) {
+        if half_state != HalfMessageState::Finished {
             self.distant.remove(&offset);
         } else if self.end - offset > DISTANT
             && (offset < self.complete_from || self.get(offset) == HalfMessageState::Moved)
@@ -95,7 +95,7 @@ impl HalfStateBitmap {
         if word >= self.words.len() {
             self.words.resize(word + 1, 0);
         }
-        self.words[word] = self.words[word] & !(3 << shift) | (fate as u64) << shift;
+        self.words[word] = self.words[word] & !(3 << shift) | (half_state as u64) << shift;
     }
 
     /// The first open message in `from..end`.
@@ -130,7 +130,7 @@ impl HalfStateBitmap {
 #[derive(Debug)]
 pub struct HalfMessageTableLoader {
     begin: TransactionOffsets,
-    fates: HalfStateBitmap,
+    half_states: HalfStateBitmap,
 }
 
 impl HalfMessageTableLoader {
@@ -140,15 +140,15 @@ impl HalfMessageTableLoader {
     pub fn new(begin: TransactionOffsets, end: i64) -> Self {
         Self {
             begin,
-            fates: HalfStateBitmap::new(begin.half, end),
+            half_states: HalfStateBitmap::new(begin.half, end),
         }
     }
 
     /// Adds the content of an op message. Call this in the order of the op queue.
-    pub fn op(&mut self, offset: i64, fate: HalfMessageState) {
+    pub fn op(&mut self, offset: i64, half_state: HalfMessageState) {
         // A commit that meets a check may be appended before the copy that the check makes.
-        if self.fates.get(offset) != HalfMessageState::Finished {
-            self.fates.set(offset, fate);
+        if self.half_states.get(offset) != HalfMessageState::Finished {
+            self.half_states.set(offset, half_state);
         }
     }
 
@@ -156,11 +156,11 @@ impl HalfMessageTableLoader {
     /// So a late commit here does not deliver them a second time. Call this after all op messages.
     /// Returns their offsets.
     pub fn finish_escaped(&mut self, range: Range<i64>) -> Vec<i64> {
-        let end = range.end.min(self.fates.end);
-        let mut next = range.start.max(self.fates.first);
+        let end = range.end.min(self.half_states.end);
+        let mut next = range.start.max(self.half_states.first);
         let mut finished = Vec::new();
-        while let Some(offset) = self.fates.next_open(next, end) {
-            self.fates.set(offset, HalfMessageState::Finished);
+        while let Some(offset) = self.half_states.next_open(next, end) {
+            self.half_states.set(offset, HalfMessageState::Finished);
             finished.push(offset);
             next = offset + 1;
         }
@@ -222,10 +222,10 @@ struct HalfMessageTableInner {
     known: bool,
     /// Incremented each time the table is cleared. Table contents that were read for an earlier
     /// value are ignored.
-    era: u64,
+    generation: u64,
     /// The first half message that may be open.
     begin: i64,
-    fates: HalfStateBitmap,
+    half_states: HalfStateBitmap,
     /// The value of `begin` at the last call of [`HalfMessageTable::advance`].
     before: i64,
     /// The next offset to commit, and a position in the log. The offset may be committed once the
@@ -244,7 +244,7 @@ impl HalfMessageTableInner {
     fn is_finished(&self, half: HalfMessageOffsets) -> bool {
         [half.own, half.origin]
             .iter()
-            .any(|offset| self.fates.get(*offset) == HalfMessageState::Finished)
+            .any(|offset| self.half_states.get(*offset) == HalfMessageState::Finished)
     }
 
     fn finish(&mut self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
@@ -254,25 +254,26 @@ impl HalfMessageTableInner {
         if half.own.max(half.origin) >= end {
             return FinishHalfMessageOutcome::NoSuchMessage;
         }
-        self.fates.end = self.fates.end.max(end);
+        self.half_states.end = self.half_states.end.max(end);
         let undo = FinishHalfMessageUndo {
             half,
-            own: self.fates.get(half.own),
-            origin: self.fates.get(half.origin),
+            own: self.half_states.get(half.own),
+            origin: self.half_states.get(half.origin),
         };
         if undo.own == HalfMessageState::Finished || undo.origin == HalfMessageState::Finished {
             return FinishHalfMessageOutcome::Already;
         }
-        self.fates.set(half.own, HalfMessageState::Finished);
-        self.fates.set(half.origin, HalfMessageState::Finished);
+        self.half_states.set(half.own, HalfMessageState::Finished);
+        self.half_states
+            .set(half.origin, HalfMessageState::Finished);
         FinishHalfMessageOutcome::Now(undo)
     }
 
     /// Restores an earlier fate. A message that is open again must not lie below the offsets that
     /// are committed next.
-    fn restore_state(&mut self, offset: i64, fate: HalfMessageState) {
-        self.fates.set(offset, fate);
-        if fate == HalfMessageState::Open && offset >= self.fates.complete_from {
+    fn restore_state(&mut self, offset: i64, half_state: HalfMessageState) {
+        self.half_states.set(offset, half_state);
+        if half_state == HalfMessageState::Open && offset >= self.half_states.complete_from {
             self.begin = self.begin.min(offset);
             self.before = self.before.min(offset);
             self.proposed = self.proposed.map(|(half, log)| (half.min(offset), log));
@@ -282,9 +283,9 @@ impl HalfMessageTableInner {
     /// Moves `begin` to the first open message.
     fn move_begin(&mut self, end: i64) {
         let end = end.max(self.begin);
-        self.begin = self.fates.next_open(self.begin, end).unwrap_or(end);
-        self.fates.complete_from = self.fates.complete_from.max(self.begin - COMPLETE);
-        self.fates.forget_before(self.begin - REMEMBERED);
+        self.begin = self.half_states.next_open(self.begin, end).unwrap_or(end);
+        self.half_states.complete_from = self.half_states.complete_from.max(self.begin - COMPLETE);
+        self.half_states.forget_before(self.begin - REMEMBERED);
     }
 }
 
@@ -305,27 +306,27 @@ impl HalfMessageTable {
     pub fn invalidate(&self) -> u64 {
         let mut table = self.table.lock();
         *table = HalfMessageTableInner {
-            era: table.era + 1,
+            generation: table.generation + 1,
             ..HalfMessageTableInner::default()
         };
         self.changed.notify_all();
-        table.era
+        table.generation
     }
 
     /// Sets a table that was read from the queues. Returns false if the table was cleared since
-    /// `era`.
-    pub fn replace(&self, reading: HalfMessageTableLoader, era: u64) -> bool {
+    /// `generation`.
+    pub fn replace(&self, reading: HalfMessageTableLoader, generation: u64) -> bool {
         let mut table = self.table.lock();
-        if table.era != era {
+        if table.generation != generation {
             return false;
         }
         *table = HalfMessageTableInner {
             known: true,
-            era,
+            generation,
             begin: reading.begin.half,
             before: reading.begin.half,
             committed: reading.begin,
-            fates: reading.fates,
+            half_states: reading.half_states,
             ..HalfMessageTableInner::default()
         };
         self.changed.notify_all();
@@ -398,7 +399,7 @@ impl HalfMessageTable {
     /// the end of the half queue.
     pub fn finish(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         let mut table = self.table.lock();
-        if half.own < table.fates.complete_from && !table.is_finished(half) {
+        if half.own < table.half_states.complete_from && !table.is_finished(half) {
             return FinishHalfMessageOutcome::Forgotten;
         }
         table.finish(half, end)
@@ -426,14 +427,14 @@ impl HalfMessageTable {
     /// `end` is the end of the half queue.
     pub fn mark_moved(&self, half: HalfMessageOffsets, end: i64) -> bool {
         let mut table = self.table.lock();
-        table.fates.end = table.fates.end.max(end);
-        let is_open = table.known && table.fates.get(half.own) == HalfMessageState::Open;
-        if is_open && table.fates.get(half.origin) == HalfMessageState::Finished {
-            table.fates.set(half.own, HalfMessageState::Finished);
+        table.half_states.end = table.half_states.end.max(end);
+        let is_open = table.known && table.half_states.get(half.own) == HalfMessageState::Open;
+        if is_open && table.half_states.get(half.origin) == HalfMessageState::Finished {
+            table.half_states.set(half.own, HalfMessageState::Finished);
             return false;
         }
         if is_open {
-            table.fates.set(half.own, HalfMessageState::Moved);
+            table.half_states.set(half.own, HalfMessageState::Moved);
         }
         is_open
     }
@@ -441,7 +442,7 @@ impl HalfMessageTable {
     /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
     pub fn reopen(&self, half: HalfMessageOffsets) {
         let mut table = self.table.lock();
-        if table.fates.get(half.own) == HalfMessageState::Moved {
+        if table.half_states.get(half.own) == HalfMessageState::Moved {
             table.restore_state(half.own, HalfMessageState::Open);
         }
     }
@@ -453,8 +454,8 @@ impl HalfMessageTable {
             return Vec::new();
         }
         let from = from.max(table.begin);
-        let first = table.fates.next_open(from, end);
-        std::iter::successors(first, |last| table.fates.next_open(last + 1, end))
+        let first = table.half_states.next_open(from, end);
+        std::iter::successors(first, |last| table.half_states.next_open(last + 1, end))
             .take(most)
             .collect()
     }
@@ -467,11 +468,11 @@ impl HalfMessageTable {
         }
         table.move_begin(end);
         let mut open = u64::try_from(end - table.begin).unwrap_or(0);
-        let Some((first, shift)) = table.fates.place(table.begin) else {
+        let Some((first, shift)) = table.half_states.place(table.begin) else {
             return open;
         };
         let mut mask = u64::MAX << shift;
-        for word in table.fates.words.iter().skip(first) {
+        for word in table.half_states.words.iter().skip(first) {
             let done = (word | word >> 1) & (u64::MAX / 3) & mask;
             open = open.saturating_sub(done.count_ones().into());
             mask = u64::MAX;
@@ -530,10 +531,10 @@ mod tests {
 
     fn known(half: i64) -> HalfMessageTable {
         let table = HalfMessageTable::default();
-        let era = table.invalidate();
+        let generation = table.invalidate();
         assert!(table.replace(
             HalfMessageTableLoader::new(TransactionOffsets { half, op: 0 }, END),
-            era
+            generation
         ));
         table
     }
@@ -547,30 +548,31 @@ mod tests {
 
     #[test]
     fn fates_are_found_again_across_words() {
-        let mut fates = HalfStateBitmap::new(REMEMBERED + 70, 264);
+        let mut half_states = HalfStateBitmap::new(REMEMBERED + 70, 264);
         let all = [
             HalfMessageState::Finished,
             HalfMessageState::Open,
             HalfMessageState::Moved,
             HalfMessageState::Moved,
         ];
-        for (offset, fate) in (64..264).zip(all.into_iter().cycle()) {
-            fates.set(offset, fate);
+        for (offset, half_state) in (64..264).zip(all.into_iter().cycle()) {
+            half_states.set(offset, half_state);
         }
-        for (offset, fate) in (64..264).zip(all.into_iter().cycle()) {
-            assert_eq!(fates.get(offset), fate, "{offset}");
+        for (offset, half_state) in (64..264).zip(all.into_iter().cycle()) {
+            assert_eq!(half_states.get(offset), half_state, "{offset}");
         }
         assert_eq!(
-            (fates.get(63), fates.get(264)),
+            (half_states.get(63), half_states.get(264)),
             (HalfMessageState::Open, HalfMessageState::Open)
         );
-        let open: Vec<i64> =
-            std::iter::successors(fates.next_open(64, 264), |o| fates.next_open(o + 1, 264))
-                .collect();
+        let open: Vec<i64> = std::iter::successors(half_states.next_open(64, 264), |o| {
+            half_states.next_open(o + 1, 264)
+        })
+        .collect();
         assert_eq!(open, (65..264).step_by(4).collect::<Vec<_>>());
-        fates.forget_before(130);
+        half_states.forget_before(130);
         assert_eq!(
-            (fates.first, fates.get(131)),
+            (half_states.first, half_states.get(131)),
             (128, HalfMessageState::Moved)
         );
     }
@@ -595,11 +597,11 @@ mod tests {
         let table = HalfMessageTable::default();
         // The master died with 10 as its committed offset. The slave has sent everything below 13.
         table.record_escaped(10..13);
-        let era = table.invalidate();
+        let generation = table.invalidate();
         let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 13, op: 0 }, END);
         reading.op(11, HalfMessageState::Moved);
         assert_eq!(reading.finish_escaped(table.escaped()[0].clone()), [10, 12]);
-        assert!(table.replace(reading, era));
+        assert!(table.replace(reading, generation));
         assert_eq!(
             table.finish(half(10), END),
             FinishHalfMessageOutcome::Already
@@ -615,11 +617,11 @@ mod tests {
     #[test]
     fn a_commit_counts_although_the_op_of_a_check_follows_it() {
         let table = HalfMessageTable::default();
-        let era = table.invalidate();
+        let generation = table.invalidate();
         let mut reading = HalfMessageTableLoader::new(TransactionOffsets::default(), END);
         reading.op(0, HalfMessageState::Finished);
         reading.op(0, HalfMessageState::Moved);
-        assert!(table.replace(reading, era));
+        assert!(table.replace(reading, generation));
         assert_eq!(
             table.finish(copy(1, 0), END),
             FinishHalfMessageOutcome::Already
@@ -684,21 +686,21 @@ mod tests {
             FinishHalfMessageOutcome::NotKnown
         );
         let late = table.invalidate();
-        let era = table.invalidate();
+        let generation = table.invalidate();
         let mut reading = HalfMessageTableLoader::new(TransactionOffsets { half: 2, op: 1 }, END);
-        for (offset, fate) in [
+        for (offset, half_state) in [
             (1, HalfMessageState::Finished),
             (2, HalfMessageState::Moved),
             (4, HalfMessageState::Finished),
             (2, HalfMessageState::Finished),
         ] {
-            reading.op(offset, fate);
+            reading.op(offset, half_state);
         }
         assert!(!table.replace(
             HalfMessageTableLoader::new(TransactionOffsets::default(), END),
             late
         ));
-        assert!(table.replace(reading, era));
+        assert!(table.replace(reading, generation));
         assert!(table.is_loaded());
         assert_eq!(table.open(0, 6, 9), [3, 5]);
         assert_eq!(
@@ -759,9 +761,9 @@ mod tests {
             now(table.finish(half(offset), END));
         }
         assert_eq!(table.count(end), 0);
-        let words = table.table.lock().fates.words.len();
+        let words = table.table.lock().half_states.words.len();
         assert!(words as i64 <= REMEMBERED / STATES_PER_WORD + 1, "{words}");
-        assert!(table.table.lock().fates.distant.is_empty());
+        assert!(table.table.lock().half_states.distant.is_empty());
         assert_eq!(
             table.finish(half(0), END),
             FinishHalfMessageOutcome::Forgotten
@@ -770,11 +772,11 @@ mod tests {
 
     #[test]
     fn the_table_never_grows_beyond_the_half_queue() {
-        let mut fates = HalfStateBitmap::new(0, 64);
-        fates.set(63, HalfMessageState::Finished);
-        fates.set(64, HalfMessageState::Finished);
+        let mut half_states = HalfStateBitmap::new(0, 64);
+        half_states.set(63, HalfMessageState::Finished);
+        half_states.set(64, HalfMessageState::Finished);
         assert_eq!(
-            (fates.words.len(), fates.get(64)),
+            (half_states.words.len(), half_states.get(64)),
             (2, HalfMessageState::Open)
         );
         for missing in [half(5), copy(4, 5)] {

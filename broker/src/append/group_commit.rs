@@ -166,7 +166,7 @@ pub(crate) struct DurabilityTarget {
     /// End of the request's records.
     pub(crate) end: u64,
     /// The value of `PendingSendAckTable::epoch` before they were appended.
-    pub(crate) era: u64,
+    pub(crate) epoch: u64,
 }
 
 impl DurabilityTarget {
@@ -175,7 +175,7 @@ impl DurabilityTarget {
         Self {
             level: SendAckLevel::Confirmed,
             end: 0,
-            era: broker.acks.epoch(),
+            epoch: broker.acks.epoch(),
         }
     }
 
@@ -192,18 +192,19 @@ impl DurabilityTarget {
         bytes: usize,
         received: Instant,
     ) -> Result<(), RequestError> {
-        let Self { level, end, era } = self;
+        let Self { level, end, epoch } = self;
         let reached = || broker.reached(level);
-        if reached() < end || broker.acks.epoch() != era {
-            let told = Arc::new(SendAckNotifier::default());
-            let answer = SendAck::told(Arc::clone(&told), (end, era), bytes, received);
+        if reached() < end || broker.acks.epoch() != epoch {
+            let notifier = Arc::new(SendAckNotifier::default());
+            let answer =
+                SendAck::with_notifier(Arc::clone(&notifier), (end, epoch), bytes, received);
             let mut round = SendAckWriter::new(broker);
             match broker.acks.wait_detached(level, answer, reached) {
-                Some(answer) => told.tell(answer.code, None),
+                Some(answer) => notifier.complete(answer.code, None),
                 None => round.queued = true,
             }
             round.end();
-            let (code, remark) = told.outcome().await;
+            let (code, remark) = notifier.outcome().await;
             return match code {
                 response_code::SUCCESS => Ok(()),
                 _ => Err(RequestError::new(code, remark.unwrap_or_default())),

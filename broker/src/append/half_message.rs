@@ -208,10 +208,10 @@ pub(crate) enum TransactionCheckAction {
 
 /// The properties of an op message. If the half message was only copied, they also contain the
 /// number of checks, which upstream ignores.
-pub(crate) fn op_properties(fate: HalfMessageState, check_times: i32) -> Vec<u8> {
+pub(crate) fn op_properties(half_state: HalfMessageState, check_times: i32) -> Vec<u8> {
     let mut properties = Vec::new();
     push_property(&mut properties, property::TAGS, REMOVE_TAG.as_bytes());
-    if fate == HalfMessageState::Moved {
+    if half_state == HalfMessageState::Moved {
         let times = check_times.to_string();
         push_property(
             &mut properties,
@@ -228,7 +228,7 @@ pub(crate) fn op_states<'a>(
     record: &MessageRecordView<'a>,
 ) -> impl Iterator<Item = (i64, HalfMessageState)> + use<'a> {
     let tag = record.property(property::TAGS);
-    let fate = match record.property(property::TRANSACTION_CHECK_TIMES) {
+    let half_state = match record.property(property::TRANSACTION_CHECK_TIMES) {
         Some(_) => HalfMessageState::Moved,
         None => HalfMessageState::Finished,
     };
@@ -239,7 +239,7 @@ pub(crate) fn op_states<'a>(
     body.split(|byte| *byte == b',')
         .filter_map(|offset| std::str::from_utf8(offset).ok()?.trim().parse().ok())
         .filter(|offset| *offset >= 0)
-        .map(move |offset| (offset, fate))
+        .map(move |offset| (offset, half_state))
 }
 
 #[cfg(test)]

@@ -96,9 +96,9 @@ pub(crate) fn put_message(
     if !broker.node.is_master() {
         return Err(PutError::Busy("this broker is not the master of its group"));
     }
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let appended = append_inner(broker, std::slice::from_ref(message))?;
-    if broker.wait_written(appended.end, era) {
+    if broker.wait_written(appended.end, epoch) {
         Ok(appended)
     } else {
         Err(PutError::Busy("the log was not written in time"))

@@ -53,7 +53,7 @@ const MAX_NAME_BYTES: usize = 1_024;
 struct GrpcGateway {
     broker: Arc<BrokerState>,
     authorizer: Option<Authorizer>,
-    way: GrpcEndpointMapping,
+    endpoint_mapping: GrpcEndpointMapping,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
     /// For changes of subscriptions, which no quota slows down.
@@ -126,7 +126,7 @@ pub(crate) async fn serve(
     let raw = &broker.node.settings.raw;
     let connections = usize::try_from(raw.max_connections).unwrap_or(1);
     let gateway = Arc::new(GrpcGateway {
-        way: GrpcEndpointMapping {
+        endpoint_mapping: GrpcEndpointMapping {
             distance: i32::from(raw.grpc_server_port) - i32::from(remoting.port()),
             is_outside,
         },
@@ -467,7 +467,7 @@ impl grpc::MessagingService for GrpcGateway {
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
                 &self.broker,
-                self.way,
+                self.endpoint_mapping,
                 &topic,
                 lists_members,
                 request.endpoints,
@@ -498,8 +498,14 @@ impl grpc::MessagingService for GrpcGateway {
             let group = group_of(request.group)?;
             // Only the master renews leases, and push consumers ask again every 5 s.
             let topic = self.user_topic(request.topic)?;
-            let queues =
-                route::queues(&self.broker, self.way, &topic, false, request.endpoints).await?;
+            let queues = route::queues(
+                &self.broker,
+                self.endpoint_mapping,
+                &topic,
+                false,
+                request.endpoints,
+            )
+            .await?;
             let assigned = route::assigned(
                 queues,
                 self.is_ordered(&group) && !self.is_bound(&group, &topic),

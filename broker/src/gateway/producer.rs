@@ -420,7 +420,7 @@ fn append(
             // Otherwise nobody could be asked for a transaction until the next heartbeat.
             session.register(principal)?;
         }
-        let era = broker.acks.epoch();
+        let epoch = broker.acks.epoch();
         let stored = appender.put(buffers, &request).map_err(|rejection| {
             broker.node.stats.put_failed();
             match rejection {
@@ -450,7 +450,7 @@ fn append(
             target: DurabilityTarget {
                 level: stored.level,
                 end: stored.appended.end,
-                era,
+                epoch,
             },
             code: stored.code,
             delay: stored.delay,

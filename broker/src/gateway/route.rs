@@ -29,7 +29,7 @@ pub(super) struct GrpcEndpointMapping {
 /// `asked` is where the client says that it connects to.
 pub(super) async fn queues(
     broker: &BrokerState,
-    way: GrpcEndpointMapping,
+    endpoint_mapping: GrpcEndpointMapping,
     topic: &str,
     lists_members: bool,
     asked: Option<Endpoints>,
@@ -49,7 +49,7 @@ pub(super) async fn queues(
         }
         _ => Some("MIXED"),
     };
-    let outside = if way.is_outside {
+    let outside = if endpoint_mapping.is_outside {
         Some(broker.routes.external_addresses().await)
     } else {
         None
@@ -69,7 +69,7 @@ pub(super) async fn queues(
         } else {
             Some(config.grpc_server_port)
         };
-        let inside = grpc_address(address, port, way.distance)?;
+        let inside = grpc_address(address, port, endpoint_mapping.distance)?;
         match &outside {
             Some(outside) => endpoints(outside.get(&inside)?),
             None => endpoints(&inside),
@@ -83,7 +83,7 @@ pub(super) async fn queues(
         reached,
         messages::accepted_message_types(attribute),
     );
-    if queues.is_empty() && way.is_outside {
+    if queues.is_empty() && endpoint_mapping.is_outside {
         Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),

@@ -445,7 +445,7 @@ impl GrpcSession {
         self: &Arc<Self>,
         principal: &Principal,
     ) -> Result<(), RequestError> {
-        let since = self.broker.metadata.agreement.current_version();
+        let since = self.broker.metadata.committer.current_version();
         self.register(principal)?;
         if !self.broker.is_metadata_published(since) {
             self.broker.wait_for_metadata(since).await?;

@@ -150,8 +150,11 @@ fn measure(
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let end = broker.store.max_offset(stored, id);
         let on_lease = leases.as_ref().and_then(|leases| {
-            let book = leases.lock()?;
-            book.queues.get(&PopQueueId { source, id }).map(of_leases)
+            let lease_queues = leases.lock()?;
+            lease_queues
+                .queues
+                .get(&PopQueueId { source, id })
+                .map(of_leases)
         });
         let committed = committed.as_ref().and_then(|offsets| offsets.get(&id));
         let (done, next, handed_out) = match (on_lease, committed) {

@@ -74,7 +74,7 @@ pub(super) fn text(context: &BrokerServices) -> String {
     page.gauge(
         "rocketmq_broker_long_polls",
         "pulls that wait for messages",
-        broker.held.len(),
+        broker.suspended_polls.len(),
     );
     page.gauge(
         "rocketmq_broker_waiting_sends",

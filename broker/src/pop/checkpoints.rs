@@ -251,7 +251,7 @@ fn copy_back(
     ended: &[(PopCheckpointKey, Vec<i64>)],
     worker: &ServiceThread,
 ) -> Result<(), PutError> {
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let (mut end, mut messages) = (0, 0);
     for (key, open) in ended {
         // Without the group, nobody will ever read the copy.
@@ -324,8 +324,8 @@ fn copy_back(
     }
     broker.store.drive();
     broker.store.request_flush();
-    while !(broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
-        let is_lost = broker.acks.epoch() != era || broker.store.poisoned().is_some();
+    while !(broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
+        let is_lost = broker.acks.epoch() != epoch || broker.store.poisoned().is_some();
         if is_lost || worker.is_stopped() {
             return Err(PutError::Busy("the log was not flushed"));
         }
@@ -341,7 +341,7 @@ fn copy_back(
             PopTopicKind::Topic,
         ] {
             if let Some(topic) = source.original(&key.group, &key.topic) {
-                broker.held.wake_pop(topic, &key.group);
+                broker.suspended_polls.wake_pop(topic, &key.group);
                 break;
             }
         }

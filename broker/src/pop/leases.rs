@@ -72,9 +72,9 @@ fn locate<'a>(
     };
     let queue = lite::queue_name(&request.topic, name);
     message.queue = PopQueueId::LITE;
-    if let Some(consumption) = broker.leases.find(&request.group, &queue)
-        && let Some(book) = consumption.lock()
-        && let Some(leases) = book.queues.get(&message.queue)
+    if let Some(topic_leases) = broker.leases.find(&request.group, &queue)
+        && let Some(lease_queues) = topic_leases.lock()
+        && let Some(leases) = lease_queues.queues.get(&message.queue)
         && let Some(batch) = leases.batch_of(message.batch.pop_time, message.offset)
     {
         message.batch = batch;
@@ -158,12 +158,15 @@ fn release(
     writer: &mut PopLeaseRecordWriter,
     mut outcome: impl FnMut(AckOutcome),
 ) {
-    let consumption = broker.leases.find(group, topic);
-    let mut book = consumption.as_ref().and_then(|found| found.lock());
+    let topic_leases = broker.leases.find(group, topic);
+    let mut lease_queues = topic_leases.as_ref().and_then(|found| found.lock());
     let (is_lite, mut frees_queue) = (topic.starts_with(lite::QUEUE_PREFIX), false);
     for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
         let PoppedMessageId { queue, batch, .. } = run[0];
-        let Some(leases) = book.as_mut().and_then(|book| book.queues.get_mut(&queue)) else {
+        let Some(leases) = lease_queues
+            .as_mut()
+            .and_then(|lease_queues| lease_queues.queues.get_mut(&queue))
+        else {
             // A lite topic has no entry after its last acknowledgement.
             let offsets = &broker.metadata.offsets;
             let committed = is_lite.then(|| offsets.query(group, topic, 0)).flatten();
@@ -202,9 +205,9 @@ fn release(
                 was_ordered && !is_drained && !leases.is_taken(broker.node.clock.now_ms());
         }
     }
-    drop(book);
-    if let Some(consumption) = consumption.as_ref().filter(|_| is_lite) {
-        broker.leases.remove_if_idle(consumption);
+    drop(lease_queues);
+    if let Some(topic_leases) = topic_leases.as_ref().filter(|_| is_lite) {
+        broker.leases.remove_if_idle(topic_leases);
     }
     if frees_queue {
         broker.wake_consumers(topic, group);
@@ -239,9 +242,9 @@ pub(super) fn extend(
     time: InvisibleTime,
     writer: &mut PopLeaseRecordWriter,
 ) -> Option<PopBatchId> {
-    let consumption = broker.leases.find(claim.group, claim.topic)?;
-    let mut book = consumption.lock()?;
-    let leases = book.queues.get_mut(&claim.queue)?;
+    let topic_leases = broker.leases.find(claim.group, claim.topic)?;
+    let mut lease_queues = topic_leases.lock()?;
+    let leases = lease_queues.queues.get_mut(&claim.queue)?;
     let now = broker.node.clock.now_ms();
     let until = now.saturating_add(time.ms.max(0));
     let (id, changes) = if time.is_suspended {
@@ -253,7 +256,7 @@ pub(super) fn extend(
         leases.apply(change);
         writer.push(claim.group, claim.topic, claim.queue, change);
     }
-    drop(book);
+    drop(lease_queues);
     broker.leases.schedule_expiry(until);
     Some(id)
 }
@@ -273,8 +276,8 @@ pub(crate) fn position_if_held(
             offset,
         },
     ) = locate(broker, request, lite_topic, message);
-    let consumption = broker.leases.find(&request.group, &topic)?;
-    consumption
+    let topic_leases = broker.leases.find(&request.group, &topic)?;
+    topic_leases
         .lock()?
         .queues
         .get(&queue)?
@@ -295,13 +298,13 @@ pub(crate) fn renew(
     holder: Option<PopLeaseHolder>,
     writer: &mut PopLeaseRecordWriter,
 ) -> bool {
-    let Some(consumption) = broker.leases.find(group, topic) else {
+    let Some(topic_leases) = broker.leases.find(group, topic) else {
         return false;
     };
-    let Some(mut book) = consumption.lock() else {
+    let Some(mut lease_queues) = topic_leases.lock() else {
         return false;
     };
-    let Some(leases) = book.queues.get_mut(&queue) else {
+    let Some(leases) = lease_queues.queues.get_mut(&queue) else {
         return false;
     };
     let until = broker.node.clock.now_ms().saturating_add(invisible_ms);
@@ -310,7 +313,7 @@ pub(crate) fn renew(
     };
     leases.apply(&change);
     writer.push(group, topic, queue, &change);
-    drop(book);
+    drop(lease_queues);
     broker.leases.schedule_expiry(until);
     true
 }
@@ -373,9 +376,9 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
         source: PopTopicKind::Topic,
         id: queue_id,
     };
-    if let Some(consumption) = broker.leases.find(group, topic)
-        && let Some(mut book) = consumption.lock()
-        && let Some(leases) = book.queues.get_mut(&id)
+    if let Some(topic_leases) = broker.leases.find(group, topic)
+        && let Some(mut lease_queues) = topic_leases.lock()
+        && let Some(leases) = lease_queues.queues.get_mut(&id)
     {
         restart(broker, group, topic, (id, leases), next);
     }

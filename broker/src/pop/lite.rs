@@ -51,7 +51,7 @@ pub(super) struct ReadyListGuard<'a>(pub(super) &'a BrokerState, pub(super) Lite
 
 impl Drop for ReadyListGuard<'_> {
     fn drop(&mut self) {
-        self.0.lite.wake_if_ready(self.1, &self.0.held);
+        self.0.lite.wake_if_ready(self.1, &self.0.suspended_polls);
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) fn attempt(
                 if matches!(outcome, PopAttemptOutcome::Refused(_)) {
                     // It may be refused for long, for example a dead letter on a full disk. So the
                     // other lite topics come first.
-                    table.mark_ready(key.parent, key.group, &name, &broker.held);
+                    table.mark_ready(key.parent, key.group, &name, &broker.suspended_polls);
                 } else {
                     table.put_back(key, name);
                 }
@@ -113,7 +113,7 @@ pub(super) fn attempt(
         return otherwise;
     }
     table.note_delivery(key, attempt, served);
-    table.wake_if_ready(key, &broker.held);
+    table.wake_if_ready(key, &broker.suspended_polls);
     let LitePopCollector { inner, target, .. } = collector;
     inner.count_delivery();
     PopAttemptOutcome::Popped(Box::new(PopResult {
@@ -169,40 +169,40 @@ impl LitePopCollector<'_> {
         {
             return Ok(false);
         }
-        let consumption = broker.leases.open(group, queue);
-        let is_leased = self.read_from(&consumption);
+        let topic_leases = broker.leases.open(group, queue);
+        let is_leased = self.read_from(&topic_leases);
         if !matches!(is_leased, Ok(true)) {
-            broker.leases.remove_if_idle(&consumption);
+            broker.leases.remove_if_idle(&topic_leases);
         }
         is_leased
     }
 
     /// The messages are read without the lock of the leases, so [`Self::lease`] checks the decision
     /// again.
-    fn read_from(&mut self, consumption: &GroupTopicPopLeases) -> Result<bool, PopAttemptOutcome> {
+    fn read_from(&mut self, topic_leases: &GroupTopicPopLeases) -> Result<bool, PopAttemptOutcome> {
         let start = self.inner.records.len();
-        let decision = self.decide(consumption)?;
+        let decision = self.decide(topic_leases)?;
         let draft = match &decision {
             OrderedPopDecision::Taken => return Ok(false),
-            OrderedPopDecision::Next(from) => self.read_next(&consumption.topic, *from)?,
-            OrderedPopDecision::Again(messages) => self.read_again(&consumption.topic, messages),
+            OrderedPopDecision::Next(from) => self.read_next(&topic_leases.topic, *from)?,
+            OrderedPopDecision::Again(messages) => self.read_again(&topic_leases.topic, messages),
         };
         if !self.inner.reserve(self.inner.records.len()) {
             return Err(PopAttemptOutcome::Memory(self.inner.records.len()));
         }
-        self.lease(consumption, &decision, draft, start)
+        self.lease(topic_leases, &decision, draft, start)
     }
 
     fn decide(
         &self,
-        consumption: &GroupTopicPopLeases,
+        topic_leases: &GroupTopicPopLeases,
     ) -> Result<OrderedPopDecision, PopAttemptOutcome> {
         let (broker, now) = (self.inner.broker, self.inner.pop_time);
-        let GroupTopicPopLeases { group, topic, .. } = consumption;
-        let mut book = consumption.lock().ok_or(PopAttemptOutcome::More)?;
+        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
+        let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
         let (reset, committed) = broker.metadata.offsets.position(group, topic, 0);
         let committed = committed.unwrap_or(0);
-        let entry = book.queues.entry(QUEUE);
+        let entry = lease_queues.queues.entry(QUEUE);
         let leases = entry.or_insert_with(|| QueuePopLeases::new(committed));
         if let Some(next) = reset {
             // The log may have leases that are no longer in memory.
@@ -231,8 +231,8 @@ impl LitePopCollector<'_> {
                     .map(|(batch, offsets)| (QUEUE, batch, offsets))
                     .collect();
                 if !exhausted.is_empty() {
-                    drop(book);
-                    return Err(bury(broker, consumption, max_retries, &exhausted));
+                    drop(lease_queues);
+                    return Err(bury(broker, topic_leases, max_retries, &exhausted));
                 }
             }
         }
@@ -296,15 +296,15 @@ impl LitePopCollector<'_> {
     /// `decision`.
     fn lease(
         &mut self,
-        consumption: &GroupTopicPopLeases,
+        topic_leases: &GroupTopicPopLeases,
         decision: &OrderedPopDecision,
         draft: LiteBatchDraft,
         start: usize,
     ) -> Result<bool, PopAttemptOutcome> {
-        let (inner, GroupTopicPopLeases { group, topic, .. }) = (&mut self.inner, consumption);
+        let (inner, GroupTopicPopLeases { group, topic, .. }) = (&mut self.inner, topic_leases);
         let broker = inner.broker;
-        let mut book = consumption.lock().ok_or(PopAttemptOutcome::More)?;
-        let leases = book.queues.get_mut(&QUEUE);
+        let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
+        let leases = lease_queues.queues.get_mut(&QUEUE);
         let leases = leases.filter(|leases| inner.decide(leases) == *decision);
         let leases = leases.ok_or(PopAttemptOutcome::More)?;
         draft.lost.iter().for_each(|offset| leases.lose(*offset));
@@ -338,7 +338,7 @@ impl LitePopCollector<'_> {
         let appended = append_leases(broker, self.lease_topic, writer.body())
             .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
         leases.apply(&change);
-        drop(book);
+        drop(lease_queues);
         broker.leases.schedule_expiry(times.1);
         (self.target.end, inner.pop_time) = (appended.end, id.pop_time);
         inner.count += offsets.len();

@@ -148,8 +148,14 @@ pub(crate) fn first_unacknowledged(
 
 fn in_flight(broker: &BrokerState, group: &str, queue: &str) -> i64 {
     let leased = broker.leases.find(group, queue).and_then(|leases| {
-        let book = leases.lock()?;
-        Some(book.queues.values().map(|queue| queue.messages()).sum())
+        let lease_queues = leases.lock()?;
+        Some(
+            lease_queues
+                .queues
+                .values()
+                .map(|queue| queue.messages())
+                .sum(),
+        )
     });
     leased.map_or(0, u64::cast_signed)
 }

@@ -110,7 +110,7 @@ pub(crate) fn change_subscriptions(
         }
         PartialRemove | CompleteAdd | CompleteRemove => {}
     }
-    broker.lite.resume(key, &broker.held);
+    broker.lite.resume(key, &broker.suspended_polls);
     for eviction in outcome.evictions {
         notify_unsubscribe(broker, key.group, eviction);
     }

@@ -222,7 +222,7 @@ fn register<'a>(
     broker: &'a BrokerState,
     job: &ValidatedPopRequest,
 ) -> Option<SuspendedPopGuard<'a>> {
-    broker.held.register_pop(SuspendedPopCriteria {
+    broker.suspended_polls.register_pop(SuspendedPopCriteria {
         group: job.group.clone(),
         topic: match &job.lite {
             Some(lite) => lite.key(job).waiting_name(lite.is_wildcard).into(),
@@ -309,12 +309,12 @@ fn attempt_in_memory(
     if let Some(consumer) = &job.lite {
         return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
     }
-    let consumption = broker.leases.open(&job.group, job.topic.name());
-    let Some(mut book) = consumption.lock() else {
+    let topic_leases = broker.leases.open(&job.group, job.topic.name());
+    let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
-    book.asked = Some(broker.node.clock.monotonic());
-    let mut hand = PopCollector::new(broker, job, memory);
+    lease_queues.asked = Some(broker.node.clock.monotonic());
+    let mut collector = PopCollector::new(broker, job, memory);
     // Each decision has its own bits, so that none follows from another.
     let random = broker.leases.next_random();
     let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
@@ -325,7 +325,7 @@ fn attempt_in_memory(
         let only = job.queue_id.filter(|_| source == PopTopicKind::Topic);
         let first = only.unwrap_or(for_queue.into());
         for at in 0..only.map_or(queues, |_| 1.min(queues)) {
-            if hand.is_full() {
+            if collector.is_full() {
                 break 'sources;
             }
             let id = if highest_first && source == PopTopicKind::Topic {
@@ -338,22 +338,22 @@ fn attempt_in_memory(
                 (first + at) % queues
             };
             let queue_id = PopQueueId { source, id };
-            if book.being_read.contains(&queue_id) {
-                book.missed = true;
+            if lease_queues.being_read.contains(&queue_id) {
+                lease_queues.missed = true;
                 continue;
             }
             let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
                 continue;
             };
-            if !hand.read(&mut book, queue_id, &topic, queue) {
-                if hand.parts.is_empty() {
+            if !collector.read(&mut lease_queues, queue_id, &topic, queue) {
+                if collector.parts.is_empty() {
                     return PopAttemptOutcome::Disk(queue_id);
                 }
                 break 'sources;
             }
         }
     }
-    hand.finish(&consumption, &mut book, &lease_topic)
+    collector.finish(&topic_leases, &mut lease_queues, &lease_topic)
 }
 
 /// Whether this pop begins with the highest queue, which has the messages with the highest
@@ -400,20 +400,20 @@ fn sources(
 /// Removes the mark that a queue is being read, also after a panic.
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
-    consumption: &'a GroupTopicPopLeases,
+    topic_leases: &'a GroupTopicPopLeases,
     queue: PopQueueId,
 }
 
 impl Drop for PopQueueReadGuard<'_> {
     fn drop(&mut self) {
-        let Some(mut book) = self.consumption.lock() else {
+        let Some(mut lease_queues) = self.topic_leases.lock() else {
             return;
         };
-        book.being_read.remove(&self.queue);
-        if std::mem::take(&mut book.missed) {
-            drop(book);
-            let GroupTopicPopLeases { topic, group, .. } = self.consumption;
-            self.broker.held.wake_pop(topic, group);
+        lease_queues.being_read.remove(&self.queue);
+        if std::mem::take(&mut lease_queues.missed) {
+            drop(lease_queues);
+            let GroupTopicPopLeases { topic, group, .. } = self.topic_leases;
+            self.broker.suspended_polls.wake_pop(topic, group);
         }
     }
 }
@@ -451,15 +451,15 @@ fn attempt_with_disk(
     let offsets = &broker.metadata.offsets;
     let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
     let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
-    let consumption = broker.leases.open(&job.group, job.topic.name());
-    let mut hand = PopCollector::new(broker, job, memory);
+    let topic_leases = broker.leases.open(&job.group, job.topic.name());
+    let mut collector = PopCollector::new(broker, job, memory);
     let max_retries = broker
         .metadata
         .groups
         .find(&job.group)
         .map_or(i32::MAX, |group| group.retry_max_times);
     let (from, decision) = {
-        let Some(mut book) = consumption.lock() else {
+        let Some(mut lease_queues) = topic_leases.lock() else {
             return PopAttemptOutcome::Nothing;
         };
         // A deletion takes this lock after it has changed the table, and removes offsets
@@ -477,67 +477,68 @@ fn attempt_with_disk(
         {
             offsets.commit(&job.group, &name, queue_id.id, first);
         }
-        let Some(leases) = hand.position(&mut book, queue_id, &topic, queue) else {
+        let Some(leases) = collector.position(&mut lease_queues, queue_id, &topic, queue) else {
             return PopAttemptOutcome::More;
         };
         let from = leases.next();
-        let decision = hand.decide(leases);
+        let decision = collector.decide(leases);
         if matches!(decision, OrderedPopDecision::Again(_)) {
             let exhausted: Vec<_> = leases
-                .exhausted(hand.pop_time, max_retries)
+                .exhausted(collector.pop_time, max_retries)
                 .map(|(batch, offsets)| (queue_id, batch, offsets))
                 .collect();
             if !exhausted.is_empty() {
-                drop(book);
-                return bury(broker, &consumption, max_retries, &exhausted);
+                drop(lease_queues);
+                return bury(broker, &topic_leases, max_retries, &exhausted);
             }
         }
-        if decision == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
+        if decision == OrderedPopDecision::Taken || !lease_queues.being_read.insert(queue_id) {
             return PopAttemptOutcome::More;
         }
         (from, decision)
     };
     let being_read = PopQueueReadGuard {
         broker,
-        consumption: &consumption,
+        topic_leases: &topic_leases,
         queue: queue_id,
     };
     let (mut again, mut next, mut result) = (Vec::new(), from, None);
     if let OrderedPopDecision::Again(messages) = &decision {
-        again = hand.read_again(&name, queue_id.id, messages);
+        again = collector.read_again(&name, queue_id.id, messages);
         // Later messages must not pass one that is open and does not fit into this batch.
         if messages.len() < job.max_count.min(MAX_BATCH) {
-            next = hand.fill(&name, queue_id, from, &mut again);
+            next = collector.fill(&name, queue_id, from, &mut again);
         }
     } else {
         let mut records = BytesMut::new();
-        let needed = pull::bytes_to_reserve(broker, &hand.request(&name, queue_id, from));
-        if let Some(bytes) = needed.filter(|bytes| !hand.reserve(*bytes)) {
+        let needed = pull::bytes_to_reserve(broker, &collector.request(&name, queue_id, from));
+        if let Some(bytes) = needed.filter(|bytes| !collector.reserve(*bytes)) {
             return PopAttemptOutcome::Memory(bytes);
         }
-        let request = hand.request(&name, queue_id, from);
+        let request = collector.request(&name, queue_id, from);
         result = Some(broker.store.get_message_cold(&request, &mut records));
-        hand.records = records;
+        collector.records = records;
     }
-    if !hand.reserve(hand.records.len()) {
-        return PopAttemptOutcome::Memory(hand.records.len());
+    if !collector.reserve(collector.records.len()) {
+        return PopAttemptOutcome::Memory(collector.records.len());
     }
-    let Some(mut book) = consumption.lock() else {
+    let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
-    let is_same =
-        |leases: &&mut QueuePopLeases| leases.next() == from && hand.decide(leases) == decision;
-    let Some(leases) = book.queues.get_mut(&queue_id).filter(is_same) else {
+    let is_same = |leases: &&mut QueuePopLeases| {
+        leases.next() == from && collector.decide(leases) == decision
+    };
+    let Some(leases) = lease_queues.queues.get_mut(&queue_id).filter(is_same) else {
         // The offset was reset meanwhile, or a message was acknowledged.
-        drop(book);
+        drop(lease_queues);
         return PopAttemptOutcome::More;
     };
     match result {
         Some(result) if result.status == GetMessageStatus::ServiceNotAvailable => {
-            drop(book);
+            drop(lease_queues);
             return PopAttemptOutcome::Nothing;
         }
-        Some(result) => hand.take(&mut book, queue_id, queue, &result, 0),
+        Some(result) => collector.take(&mut lease_queues, queue_id, queue, &result, 0),
         None => {
             if let OrderedPopDecision::Again(messages) = &decision {
                 let is_gone = |offset: &i64| !again.iter().any(|(found, _)| found == offset);
@@ -549,12 +550,12 @@ fn attempt_with_disk(
                     .filter(is_gone)
                     .for_each(|offset| leases.lose(offset));
             }
-            hand.rest += (queue.max_offset() - next).max(0);
-            hand.take_again(&mut book, queue_id, &again, next);
+            collector.rest += (queue.max_offset() - next).max(0);
+            collector.take_again(&mut lease_queues, queue_id, &again, next);
         }
     }
-    let attempt = hand.finish(&consumption, &mut book, &lease_topic);
-    drop(book);
+    let attempt = collector.finish(&topic_leases, &mut lease_queues, &lease_topic);
+    drop(lease_queues);
     drop(being_read);
     match attempt {
         PopAttemptOutcome::Nothing => PopAttemptOutcome::More,
@@ -565,13 +566,13 @@ fn attempt_with_disk(
 /// Moves messages of an ordered queue to the dead-letter topic, after their last attempt. Blocks.
 fn bury(
     broker: &BrokerState,
-    consumption: &GroupTopicPopLeases,
+    topic_leases: &GroupTopicPopLeases,
     max_retries: i32,
     exhausted: &[(PopQueueId, PopBatchId, Vec<i64>)],
 ) -> PopAttemptOutcome {
     let dead_letters = PopRedelivery {
         broker,
-        consumption,
+        topic_leases,
         retries_in_place: max_retries,
     };
     let moved = dead_letters.run(exhausted);
@@ -699,7 +700,7 @@ impl<'a> PopCollector<'a> {
     /// the group has never read from the queue and the disk is needed to decide where it begins.
     fn position<'b>(
         &mut self,
-        book: &'b mut PopLeaseQueues,
+        lease_queues: &'b mut PopLeaseQueues,
         id: PopQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
@@ -708,7 +709,7 @@ impl<'a> PopCollector<'a> {
         let group = &*self.job.group;
         let (reset, mut committed) = offsets.position(group, topic.name(), id.id);
         if let Some(next) = reset {
-            let leases = book.queues.entry(id).or_default();
+            let leases = lease_queues.queues.entry(id).or_default();
             leases::restart(
                 self.broker,
                 group,
@@ -725,7 +726,7 @@ impl<'a> PopCollector<'a> {
             committed = Some(first);
         }
         let committed = committed?;
-        let leases = book
+        let leases = lease_queues
             .queues
             .entry(id)
             .or_insert_with(|| QueuePopLeases::new(committed));
@@ -742,12 +743,12 @@ impl<'a> PopCollector<'a> {
     /// Reads the next messages of a queue from memory. Returns false if they are on disk.
     fn read(
         &mut self,
-        book: &mut PopLeaseQueues,
+        lease_queues: &mut PopLeaseQueues,
         id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> bool {
-        let Some(leases) = self.position(book, id, topic, queue) else {
+        let Some(leases) = self.position(lease_queues, id, topic, queue) else {
             return false;
         };
         let from = leases.next();
@@ -778,7 +779,7 @@ impl<'a> PopCollector<'a> {
                 true
             }
             GetMessageOutcome::Done(result) => {
-                self.take(book, id, queue, &result, start);
+                self.take(lease_queues, id, queue, &result, start);
                 true
             }
         }
@@ -827,7 +828,7 @@ impl<'a> PopCollector<'a> {
     /// Prepares the leases for what was read from a queue. The records begin at `start`.
     fn take(
         &mut self,
-        book: &mut PopLeaseQueues,
+        lease_queues: &mut PopLeaseQueues,
         id: PopQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
@@ -853,7 +854,7 @@ impl<'a> PopCollector<'a> {
             });
         let rest = (queue.max_offset() - next).max(0);
         self.rest += rest;
-        let Some(leases) = book.queues.get_mut(&id) else {
+        let Some(leases) = lease_queues.queues.get_mut(&id) else {
             return;
         };
         if offsets.is_empty() {
@@ -875,12 +876,12 @@ impl<'a> PopCollector<'a> {
 
     fn take_again(
         &mut self,
-        book: &mut PopLeaseQueues,
+        lease_queues: &mut PopLeaseQueues,
         id: PopQueueId,
         messages: &[(i64, u16)],
         next: i64,
     ) {
-        let Some(leases) = book.queues.get(&id) else {
+        let Some(leases) = lease_queues.queues.get(&id) else {
             return;
         };
         let offsets: Vec<i64> = messages.iter().map(|(offset, _)| *offset).collect();
@@ -935,12 +936,12 @@ impl<'a> PopCollector<'a> {
     /// Stores the leases, and then they count.
     fn finish(
         mut self,
-        consumption: &GroupTopicPopLeases,
-        book: &mut PopLeaseQueues,
+        topic_leases: &GroupTopicPopLeases,
+        lease_queues: &mut PopLeaseQueues,
         topic: &Topic,
     ) -> PopAttemptOutcome {
         let broker = self.broker;
-        let era = broker.acks.epoch();
+        let epoch = broker.acks.epoch();
         let mut end = 0;
         if !self.writer.is_empty() {
             match append_leases(broker, topic, self.writer.body()) {
@@ -958,9 +959,9 @@ impl<'a> PopCollector<'a> {
             };
         }
         let offsets = &broker.metadata.offsets;
-        let GroupTopicPopLeases { group, topic, .. } = consumption;
+        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
         for (id, change) in self.changes.drain(..) {
-            if let Some(leases) = book.queues.get_mut(&id) {
+            if let Some(leases) = lease_queues.queues.get_mut(&id) {
                 leases.apply(&change);
                 let stored = id.source.topic(group, topic);
                 offsets.commit_pull_offset(group, &stored, id.id, leases.next());
@@ -971,7 +972,7 @@ impl<'a> PopCollector<'a> {
         // Several ordered queues can become free at once, with one wake-up for all of them.
         let may_leave_queues = self.job.attempt.is_some() && self.job.queue_id.is_none();
         if self.rest > 0 || self.has_more || may_leave_queues {
-            broker.held.wake_pop(topic, group);
+            broker.suspended_polls.wake_pop(topic, group);
         }
         PopAttemptOutcome::Popped(Box::new(PopResult {
             pop_time: self.pop_time,
@@ -982,7 +983,7 @@ impl<'a> PopCollector<'a> {
             target: DurabilityTarget {
                 level: SendAckLevel::Confirmed,
                 end,
-                era,
+                epoch,
             },
         }))
     }
@@ -1017,7 +1018,7 @@ fn append_leases(
 /// messages.
 fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
     let known = broker.leases.find(&job.group, job.topic.name());
-    let book = known.as_ref().and_then(|consumption| consumption.lock());
+    let lease_queues = known.as_ref().and_then(|topic_leases| topic_leases.lock());
     let now = broker.node.clock.now_ms();
     sources(broker, job, false)
         .into_iter()
@@ -1029,7 +1030,7 @@ fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
                     let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
                         return false;
                     };
-                    let leases = book
+                    let leases = lease_queues
                         .as_ref()
                         .and_then(|b| b.queues.get(&PopQueueId { source, id }));
                     let next = match (leases, &job.attempt) {
@@ -1109,7 +1110,7 @@ pub(crate) async fn wait_for_message(
 pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
     let known = broker.leases.find(&job.group, job.topic.name());
     let memory = &mut None;
-    let mut hand = PopCollector::new(broker, job, memory);
+    let mut collector = PopCollector::new(broker, job, memory);
     let name = job.topic.name();
     let queues = match job.queue_id {
         Some(id) => id..id + 1,
@@ -1123,20 +1124,21 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
             source: PopTopicKind::Topic,
             id,
         };
-        let book = known.as_ref().and_then(|consumption| consumption.lock());
-        let next = book.and_then(|book| book.queues.get(&queue_id).map(QueuePopLeases::next));
+        let lease_queues = known.as_ref().and_then(|topic_leases| topic_leases.lock());
+        let next = lease_queues
+            .and_then(|lease_queues| lease_queues.queues.get(&queue_id).map(QueuePopLeases::next));
         let committed = || broker.metadata.offsets.query(&job.group, name, id);
         let next = next.or_else(committed).unwrap_or(0).max(queue.min_offset());
         let mut after = next;
-        if !hand.is_full() {
-            let mut records = std::mem::take(&mut hand.records);
-            let request = hand.request(name, queue_id, next);
+        if !collector.is_full() {
+            let mut records = std::mem::take(&mut collector.records);
+            let request = collector.request(name, queue_id, next);
             let result = broker.store.get_message_cold(&request, &mut records);
-            hand.records = records;
-            hand.count += result.count as usize;
+            collector.records = records;
+            collector.count += result.count as usize;
             after += i64::from(result.count);
         }
-        hand.rest += (queue.max_offset() - after).max(0);
+        collector.rest += (queue.max_offset() - after).max(0);
     }
-    (hand.records, hand.rest)
+    (collector.records, collector.rest)
 }

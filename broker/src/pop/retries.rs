@@ -106,12 +106,14 @@ pub(super) fn claim_pop_retry_topic(
 /// became master.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     let now = broker.node.clock.monotonic();
-    let pops = |consumption: &GroupTopicPopLeases| {
-        let asked = consumption.lock().and_then(|book| book.asked);
+    let pops = |topic_leases: &GroupTopicPopLeases| {
+        let asked = topic_leases
+            .lock()
+            .and_then(|lease_queues| lease_queues.asked);
         asked.is_some_and(|asked| now.saturating_sub(asked) < POP_IDLE_TIMEOUT)
     };
-    for consumption in broker.leases.all().iter().filter(|one| pops(one)) {
-        migrate_to_pop(broker, consumption);
+    for topic_leases in broker.leases.all().iter().filter(|one| pops(one)) {
+        migrate_to_pop(broker, topic_leases);
     }
     // Consumers that popped before this broker became master have to ask first.
     if now.saturating_sub(since) < POP_IDLE_TIMEOUT {
@@ -153,26 +155,26 @@ fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: 
     };
     let id = PopQueueId { source, id: 0 };
     let next = || {
-        let consumption = broker.leases.find(group, topic)?;
-        let book = consumption.lock()?;
-        book.queues.get(&id).map(|leases| leases.next())
+        let topic_leases = broker.leases.find(group, topic)?;
+        let lease_queues = topic_leases.lock()?;
+        lease_queues.queues.get(&id).map(|leases| leases.next())
     };
     let target = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let moved = move_all(broker, group, &from, 0, next(), |_| {
         Ok((own_topic(broker, &target)?, topic.to_owned()))
     });
     if let Some(next) = moved
-        && let Some(consumption) = broker.leases.find(group, topic)
-        && let Some(mut book) = consumption.lock()
-        && let Some(leases) = book.queues.get_mut(&id)
+        && let Some(topic_leases) = broker.leases.find(group, topic)
+        && let Some(mut lease_queues) = topic_leases.lock()
+        && let Some(leases) = lease_queues.queues.get_mut(&id)
     {
         leases.advance(next);
     }
 }
 
 /// Moves what a group has left in the retry topic for pulls to those that it pops from.
-fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicPopLeases) {
-    let group = &*consumption.group;
+fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
+    let group = &*topic_leases.group;
     let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);
     if members.is_some_and(|members| members.subscription(&stored).is_some())
@@ -188,7 +190,7 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicPopLeases) 
             let topic = record.property(property::RETRY_TOPIC);
             let topic = topic
                 .and_then(|topic| std::str::from_utf8(topic).ok())
-                .unwrap_or(&consumption.topic);
+                .unwrap_or(&topic_leases.topic);
             Ok((
                 claim_pop_retry_topic(broker, group, topic)?,
                 topic.to_owned(),
@@ -246,7 +248,7 @@ fn copy(
     records: &[Bytes],
     target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let mut end = 0;
     for bytes in records {
         let Ok(record) = MessageRecordView::parse(bytes) else {
@@ -260,7 +262,7 @@ fn copy(
     }
     broker.store.drive();
     broker.store.request_flush();
-    let is_safe = broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
+    let is_safe = broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
     if is_safe {
         Ok(())
     } else {

@@ -186,7 +186,7 @@ impl PopReviveService {
             ..
         } = &*self.state;
         let offsets = &metadata.offsets;
-        let era = leases.invalidate();
+        let generation = leases.invalidate();
         let (min, max) = (
             store.min_offset(LEASE_TOPIC, 0),
             store.max_offset(LEASE_TOPIC, 0),
@@ -247,9 +247,11 @@ impl PopReviveService {
             proposed: None,
         };
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
-        let is_read = !self.is_stopped() && leases.replace(reading, era, held_until);
+        let is_read = !self.is_stopped() && leases.replace(reading, generation, held_until);
         if is_read {
-            self.state.lite.mark_all_ready(|_| true, &self.state.held);
+            self.state
+                .lite
+                .mark_all_ready(|_| true, &self.state.suspended_polls);
         }
         tracing::debug!(records = next - begin, is_read, "read the leases");
         is_read
@@ -258,18 +260,18 @@ impl PopReviveService {
     /// Copies the messages whose lease has ended. Returns when the next one ends.
     fn revive(&self, now: i64) -> i64 {
         let mut next = i64::MAX;
-        for consumption in self.state.leases.all() {
+        for topic_leases in self.state.leases.all() {
             loop {
-                let Some(mut book) = consumption.lock() else {
+                let Some(mut lease_queues) = topic_leases.lock() else {
                     break;
                 };
-                if self.commit_durable(&consumption, &mut book) {
+                if self.commit_durable(&topic_leases, &mut lease_queues) {
                     next = next.min(now + FLUSH_POLL_INTERVAL_MS);
                 }
-                let (ended, is_free, due) = expired(&mut book, now);
-                drop(book);
+                let (ended, is_free, due) = expired(&mut lease_queues, now);
+                drop(lease_queues);
                 if is_free {
-                    let GroupTopicPopLeases { topic, group, .. } = &*consumption;
+                    let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
                     self.state.wake_consumers(topic, group);
                 }
                 if ended.is_empty() {
@@ -278,13 +280,13 @@ impl PopReviveService {
                 }
                 let redelivery = PopRedelivery {
                     broker: &self.state,
-                    consumption: &consumption,
+                    topic_leases: &topic_leases,
                     retries_in_place: 0,
                 };
                 if let Err(error) = redelivery.run(&ended) {
                     tracing::warn!(
-                        group = &*consumption.group,
-                        topic = &*consumption.topic,
+                        group = &*topic_leases.group,
+                        topic = &*topic_leases.topic,
                         %error,
                         "messages that were not acknowledged in time are handed out later"
                     );
@@ -300,12 +302,16 @@ impl PopReviveService {
     }
 
     /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
-    fn commit_durable(&self, consumption: &GroupTopicPopLeases, book: &mut PopLeaseQueues) -> bool {
+    fn commit_durable(
+        &self,
+        topic_leases: &GroupTopicPopLeases,
+        lease_queues: &mut PopLeaseQueues,
+    ) -> bool {
         let store = &self.state.store;
         let safe = store.flushed().min(store.confirm_offset());
-        let GroupTopicPopLeases { group, topic, .. } = consumption;
+        let GroupTopicPopLeases { group, topic, .. } = topic_leases;
         let mut is_open = false;
-        for (id, leases) in &mut book.queues {
+        for (id, leases) in &mut lease_queues.queues {
             if leases.has_moved() {
                 leases.mark_durable(safe);
                 leases::commit(&self.state, group, topic, *id, leases);
@@ -331,21 +337,21 @@ impl PopReviveService {
         let log = store.appended();
         let now = node.clock.monotonic();
         let mut batches = 0;
-        for consumption in leases.all() {
-            let Some(mut book) = consumption.lock() else {
+        for topic_leases in leases.all() {
+            let Some(mut lease_queues) = topic_leases.lock() else {
                 continue;
             };
-            let GroupTopicPopLeases { group, topic, .. } = &*consumption;
-            for (id, leases) in &mut book.queues {
+            let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
+            for (id, leases) in &mut lease_queues.queues {
                 // This also commits what was skipped because no consumer wants it.
                 leases::commit(&self.state, group, topic, *id, leases);
                 batches += leases.batches() + usize::from(leases.has_moved());
             }
-            drop(book);
-            leases.remove_if(&consumption, |book| {
-                let asked = book.asked.unwrap_or_default();
+            drop(lease_queues);
+            leases.remove_if(&topic_leases, |lease_queues| {
+                let asked = lease_queues.asked.unwrap_or_default();
                 let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
-                book.is_idle() && (is_lite || now.saturating_sub(asked) > FORGET_AFTER)
+                lease_queues.is_idle() && (is_lite || now.saturating_sub(asked) > FORGET_AFTER)
             });
         }
         let timeout = node.config().lite_subscription_check_timeout_mills;
@@ -381,10 +387,10 @@ impl PopReviveService {
     /// Stores all leases again. Returns the offset of the first record and the end of the last one.
     fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
         let mut summary: Option<(i64, u64)> = None;
-        for consumption in self.state.leases.all() {
+        for topic_leases in self.state.leases.all() {
             // The lock is held until the last record of this group and topic, so that no change
             // comes in between.
-            let Some(book) = consumption.lock() else {
+            let Some(lease_queues) = topic_leases.lock() else {
                 return Ok(None);
             };
             let mut writer = PopLeaseRecordWriter::default();
@@ -395,9 +401,9 @@ impl PopReviveService {
                 }
                 Ok::<(), PutError>(())
             };
-            for (id, leases) in &book.queues {
+            for (id, leases) in &lease_queues.queues {
                 for change in leases.summary() {
-                    writer.push(&consumption.group, &consumption.topic, *id, &change);
+                    writer.push(&topic_leases.group, &topic_leases.topic, *id, &change);
                     if writer.body().len() >= SUMMARY_BYTES {
                         append(&mut writer)?;
                     }
@@ -413,7 +419,7 @@ impl PopReviveService {
 /// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
 pub(super) struct PopRedelivery<'a> {
     pub(super) broker: &'a BrokerState,
-    pub(super) consumption: &'a GroupTopicPopLeases,
+    pub(super) topic_leases: &'a GroupTopicPopLeases,
     /// How often the messages were retried without leaving their queue, because it is ordered.
     pub(super) retries_in_place: i32,
 }
@@ -422,7 +428,7 @@ impl PopRedelivery<'_> {
     /// Blocks until the copies are written.
     pub(super) fn run(&self, ended: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
-        let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         let settings = broker.metadata.groups.find(group);
         let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
         'read: for (queue, batch, offsets) in ended {
@@ -460,8 +466,8 @@ impl PopRedelivery<'_> {
         let mut writer = PopLeaseRecordWriter::default();
         for (queue, batch, offset) in places {
             let claim = leases::LeasedMessageRef {
-                group: &self.consumption.group,
-                topic: &self.consumption.topic,
+                group: &self.topic_leases.group,
+                topic: &self.topic_leases.topic,
                 queue: *queue,
                 batch: *batch,
                 offset: *offset,
@@ -484,11 +490,12 @@ impl PopRedelivery<'_> {
             return Ok(());
         }
         let broker = self.broker;
-        let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         let is_suspended = |queue: &PopQueueId, batch: PopBatchId| {
-            let book = self.consumption.lock();
-            book.is_some_and(|book| {
-                book.queues
+            let lease_queues = self.topic_leases.lock();
+            lease_queues.is_some_and(|lease_queues| {
+                lease_queues
+                    .queues
                     .get(queue)
                     .is_some_and(|l| l.is_suspended(batch))
             })
@@ -515,14 +522,16 @@ impl PopRedelivery<'_> {
             })
             .collect::<Result<_, _>>()?;
 
-        let era = broker.acks.epoch();
-        let Some(mut book) = self.consumption.lock() else {
+        let epoch = broker.acks.epoch();
+        let Some(mut lease_queues) = self.topic_leases.lock() else {
             return Ok(());
         };
         // Some may have been acknowledged meanwhile.
         let changes: Vec<Option<PopLeaseChange>> = found
             .iter()
-            .map(|((queue, batch, offset), _)| book.queues.get(queue)?.release(*batch, *offset))
+            .map(|((queue, batch, offset), _)| {
+                lease_queues.queues.get(queue)?.release(*batch, *offset)
+            })
             .collect();
         let mut writer = PopLeaseRecordWriter::default();
         let texts: Vec<_> = copies
@@ -550,21 +559,21 @@ impl PopRedelivery<'_> {
                 | PutError::TopicTooLong(_)
                 | PutError::PropertiesTooLong(_)),
             ) => {
-                drop(book);
+                drop(lease_queues);
                 return self.copy_singly(settings, found, &error);
             }
             Err(error) => return Err(error),
         };
         for (((queue, _, offset), _), change) in found.iter().zip(&changes) {
-            if let (Some(change), Some(leases)) = (change, book.queues.get_mut(queue)) {
+            if let (Some(change), Some(leases)) = (change, lease_queues.queues.get_mut(queue)) {
                 leases.apply(change);
                 leases.moved(*offset, appended.end);
             }
         }
-        drop(book);
+        drop(lease_queues);
         broker.store.drive();
         broker.store.request_flush();
-        if !broker.wait_written(appended.end, era) {
+        if !broker.wait_written(appended.end, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
         let stats = &broker.node.stats;
@@ -583,7 +592,7 @@ impl PopRedelivery<'_> {
         error: &PutError,
     ) -> Result<(), PutError> {
         if let [((queue, batch, offset), _)] = found {
-            let GroupTopicPopLeases { group, topic, .. } = self.consumption;
+            let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
             let claim = leases::LeasedMessageRef {
                 group,
@@ -609,10 +618,10 @@ impl PopRedelivery<'_> {
 
 /// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
 /// ends.
-fn expired(book: &mut PopLeaseQueues, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
+fn expired(lease_queues: &mut PopLeaseQueues, now: i64) -> (Vec<ExpiredPopBatch>, bool, i64) {
     let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
     let mut rest = MAX_BATCH_MESSAGES;
-    for (id, leases) in &mut book.queues {
+    for (id, leases) in &mut lease_queues.queues {
         let expired = leases.expired(now, rest);
         is_free |= expired.is_free;
         for (batch, offsets) in expired.batches {

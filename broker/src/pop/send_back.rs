@@ -146,13 +146,13 @@ pub(crate) fn send_back(
         properties: &String::from_utf8_lossy(&properties),
         delay_level: delay,
     };
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let appended = inner::put_message(broker, &message).map_err(|error| {
         broker.node.stats.put_failed();
         RequestError::system_error(error.to_string())
     })?;
     // The consumer commits behind the message next, and may do that on a slave.
-    broker.wait_durable(appended.end, era)?;
+    broker.wait_durable(appended.end, epoch)?;
     let stored_under = if delay > 0 {
         SCHEDULE_TOPIC
     } else {

@@ -196,11 +196,11 @@ impl RequiredPermission {
     /// What this request needs. `is_group` tells whether a consumer group exists.
     fn access_request<'a>(
         &self,
-        guard: &'a Authorizer,
+        authorizer: &'a Authorizer,
         is_group: &dyn Fn(&str) -> bool,
         request: &'a RemotingCommand,
     ) -> AclCheckRequest<'a> {
-        if self.only_users && guard.is_plain() {
+        if self.only_users && authorizer.is_plain() {
             return AclCheckRequest::default();
         }
         let mut resources = self.named(request);
@@ -214,7 +214,7 @@ impl RequiredPermission {
             }
         }
         if !self.cluster.is_empty() {
-            let cluster = guard.cluster().into();
+            let cluster = authorizer.cluster().into();
             resources.push(resource(AclResourceType::Cluster, cluster, self.cluster));
         }
         let all = self.topic.or(self.group).or(self.cluster);
@@ -332,7 +332,7 @@ pub(super) fn of_deleted_groups(
 
 /// Finds out who has sent a request. `previous` is the principal of the connection's last request.
 pub(super) fn authenticate(
-    guard: &Authorizer,
+    authorizer: &Authorizer,
     connection: &Connection,
     previous: &mut Option<Principal>,
     request: &RemotingRequestView<'_>,
@@ -346,7 +346,7 @@ pub(super) fn authenticate(
     };
     let code = request.header.code;
     let is_signed = |secret: &SigningKey| signed.is_signed_by(secret);
-    let peer = guard.authenticate(code, caller, is_signed, previous.as_ref())?;
+    let peer = authorizer.authenticate(code, caller, is_signed, previous.as_ref())?;
     previous.replace(peer.clone());
     match signed.field(PRINCIPAL_ADDRESS) {
         None => Ok(peer),
@@ -360,7 +360,7 @@ pub(super) fn authenticate(
 /// Decides whether a request may be served, by its row in the table of requests. Its handler must
 /// get this same value.
 pub(super) fn check(
-    guard: &Authorizer,
+    authorizer: &Authorizer,
     principal: &Principal,
     request: &RemotingCommand,
     is_group: &dyn Fn(&str) -> bool,
@@ -369,7 +369,7 @@ pub(super) fn check(
     if needs.is_typed() {
         return Ok(());
     }
-    let wanted = needs.access_request(guard, is_group, request);
+    let wanted = needs.access_request(authorizer, is_group, request);
     // Requests about users and their permissions.
     let user = request.ext("username").or(request.ext("subject"));
     let refused = || user.map_or_else(|| names_of(&wanted.resources), quoted);

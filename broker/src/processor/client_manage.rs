@@ -200,8 +200,8 @@ pub(crate) fn check_client_config(
 
 /// Removes the clients and the waiting requests of a closed connection or gRPC session.
 pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
-    broker.held.closed(connection);
-    broker.held.wake_pops_of(connection);
+    broker.suspended_polls.closed(connection);
+    broker.suspended_polls.wake_pops_of(connection);
     broker.node.connection_closed();
     broker.clients.connections.remove(connection);
     broker.clients.registrations.connection_closed(connection);

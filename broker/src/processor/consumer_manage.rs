@@ -267,14 +267,14 @@ pub(crate) fn get_earliest_msg_storetime(
 
 /// Whether no other master of this group can have been elected for long. In controller mode, one
 /// that is cut off keeps its role.
-fn still_leads(broker: &BrokerState, term: u64, era: u64) -> bool {
+fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
     let since = broker
         .node
         .clock
         .monotonic()
         .saturating_sub(MAX_UNCONFIRMED_RENEWALS);
     broker.state_log.is_writer()
-        && broker.acks.epoch() == era
+        && broker.acks.epoch() == epoch
         && (broker.election.get()).is_none_or(|election| election.member().has_led_at(term, since))
 }
 
@@ -285,7 +285,7 @@ pub(crate) async fn lock_batch_mq(
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let lock: LockBatchRequestBody = body(&request)?;
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let term = broker.node.role.current().term;
     if term != 0 {
         pop_request::on_master(&broker)?;
@@ -296,13 +296,13 @@ pub(crate) async fn lock_batch_mq(
         &lock.client_id,
         broker.node.clock.monotonic(),
     );
-    if term != 0 && !still_leads(&broker, term, era) {
+    if term != 0 && !still_leads(&broker, term, epoch) {
         return Err(DurabilityError::Unconfirmed.into());
     }
     if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
             broker.state_log.flush().map_err(DurabilityError::from)?;
-            broker.wait_durable(broker.store.appended(), era)?;
+            broker.wait_durable(broker.store.appended(), epoch)?;
             broker.clients.locks.confirm_grants(grants);
             Ok(())
         })

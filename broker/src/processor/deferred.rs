@@ -31,8 +31,12 @@ impl DeferredReply {
     }
 
     /// A response that waits for the log.
-    pub(super) fn pending(&self, said: SendAckPayload, target: DurabilityTarget) -> PendingSendAck {
-        let DurabilityTarget { level, end, era } = target;
+    pub(super) fn pending(
+        &self,
+        payload: SendAckPayload,
+        target: DurabilityTarget,
+    ) -> PendingSendAck {
+        let DurabilityTarget { level, end, epoch } = target;
         PendingSendAck {
             level,
             answer: SendAck {
@@ -42,11 +46,11 @@ impl DeferredReply {
                 queue_id: 0,
                 queue_offset: 0,
                 phy_offset: 0,
-                said,
+                payload,
                 end,
                 bytes: self.frame_len,
                 started: self.received,
-                era,
+                epoch,
             },
         }
     }

@@ -180,7 +180,7 @@ fn forward(
     let signer = (is_signed
         .then(|| Authorizer::while_permissive(broker))
         .flatten())
-    .and_then(|guard| access::authenticate(&guard, connection, &mut None, request).ok());
+    .and_then(|authorizer| access::authenticate(&authorizer, connection, &mut None, request).ok());
     let principal = signer.as_ref().unwrap_or(principal);
     let (code, empty) = (command.code, empty_poll_response(&command));
     let in_flight = if is_poll(code) { 0 } else { request.frame_len };

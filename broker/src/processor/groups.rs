@@ -179,12 +179,12 @@ fn delete_group(broker: &BrokerState, name: &str, offsets: bool) -> Result<(), R
         )?;
     }
     broker.lite.remove_clients(|key, _| key.group == name);
-    let agreement = &broker.metadata.agreement;
-    let now = agreement.current_version();
+    let committer = &broker.metadata.committer;
+    let now = committer.current_version();
     broker.metadata.groups.delete(name, offsets)?;
-    if agreement.is_shared() {
+    if committer.is_shared() {
         // Each member of the dledger group purges it when the deletion is committed.
-        broker.pools.blocking.wait(agreement.wait_committed(now))?;
+        broker.pools.blocking.wait(committer.wait_committed(now))?;
     } else {
         broker.purge_group(name, offsets, None);
     }

@@ -41,7 +41,7 @@ use std::time::Duration;
 use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
-use broker_core::metadata::committer::MetadataCommitEra;
+use broker_core::metadata::committer::MetadataCommitEpoch;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use broker_core::quota::ConnectionQuotaSlots;
 use bytes::BytesMut;
@@ -130,14 +130,15 @@ impl RequestDispatcher {
         local: &mut ConnectionState,
         request: &RemotingRequestView<'_>,
     ) -> Result<Principal, RequestError> {
-        let Some(guard) = &self.authorizer else {
+        let Some(authorizer) = &self.authorizer else {
             let address = match request.header.flag & FLAG_FORWARDED {
                 0 => connection.peer(),
                 _ => forwarded_address(request).unwrap_or(connection.peer()),
             };
             return Ok(Principal::unrestricted(address));
         };
-        let principal = access::authenticate(guard, connection, &mut local.principal, request)?;
+        let principal =
+            access::authenticate(authorizer, connection, &mut local.principal, request)?;
         connection.set_identified();
         Ok(principal)
     }
@@ -149,9 +150,9 @@ impl RequestDispatcher {
         request: &RemotingRequestView<'_>,
     ) -> Result<RemotingCommand, RequestError> {
         let command = request.to_command();
-        if let Some(guard) = &self.authorizer {
+        if let Some(authorizer) = &self.authorizer {
             let groups = &self.context.state.metadata.groups;
-            access::check(guard, principal, &command, &|name| {
+            access::check(authorizer, principal, &command, &|name| {
                 groups.find(name).is_some()
             })?;
         }
@@ -300,8 +301,8 @@ fn dispatch(
         return refused.write(request, out);
     }
     let before = route.wait_for_metadata.then(|| MetadataWait {
-        since: broker.metadata.agreement.current_version(),
-        log_era: route.on_master.then(|| broker.acks.epoch()),
+        since: broker.metadata.committer.current_version(),
+        log_epoch: route.on_master.then(|| broker.acks.epoch()),
     });
     match route.serve {
         RequestCodeHandler::Inline(serve) => {
@@ -378,10 +379,10 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
 /// What a successful response waits for.
 #[derive(Clone, Copy)]
 struct MetadataWait {
-    since: MetadataCommitEra,
+    since: MetadataCommitEpoch,
     /// For [`BrokerState::confirm_metadata`]. A heartbeat has none: it must not wait for a slave,
     /// and the next one creates again what was lost.
-    log_era: Option<u64>,
+    log_epoch: Option<u64>,
 }
 
 /// Sends a successful response only when the changes since `before` are durable and the name
@@ -397,15 +398,15 @@ fn respond_after_metadata(
     let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {
         return respond_inline(&reply, out);
     };
-    if before.log_era.is_none() && broker.is_metadata_published(before.since) {
+    if before.log_epoch.is_none() && broker.is_metadata_published(before.since) {
         return respond_inline(&reply, out);
     }
     let target = request.reply_key();
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         let confirmed = async {
-            if let Some(era) = before.log_era {
-                broker.confirm_metadata(era).await?;
+            if let Some(epoch) = before.log_epoch {
+                broker.confirm_metadata(epoch).await?;
             }
             broker.wait_for_metadata(before.since).await?;
             Ok(())

@@ -86,10 +86,10 @@ pub(super) fn pop(
     match pop::attempt(broker, &job) {
         PopAttemptOutcome::Popped(popped) => {
             let target = popped.target;
-            let said =
+            let payload =
                 SendAckPayload::Frame(Box::new(pop_response(broker, &job, *popped, &asked.reply)));
             local.driven = true;
-            local.pending.push(asked.pending(said, target));
+            local.pending.push(asked.pending(payload, target));
         }
         PopAttemptOutcome::Refused(refused) => refused.write(request, out),
         PopAttemptOutcome::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
@@ -124,9 +124,9 @@ async fn wait(
         }
         Ok(popped) => {
             let target = popped.target;
-            let said =
+            let payload =
                 SendAckPayload::Frame(Box::new(pop_response(broker, &job, popped, &asked.reply)));
-            let pending = asked.pending(said, target);
+            let pending = asked.pending(payload, target);
             return deferred::respond(broker, connection, pending);
         }
         Err(EmptyPopReason::Refused(refused)) => {
@@ -388,8 +388,8 @@ pub(super) fn change_leases(
     };
     let asked = DeferredReply::of(request);
     if broker.leases.is_loaded() {
-        let said = work.execute(broker, &asked.reply, &mut local.changed.writer);
-        local.changed.answers.push((asked, said));
+        let payload = work.execute(broker, &asked.reply, &mut local.changed.writer);
+        local.changed.answers.push((asked, payload));
         local.driven = true;
         local.has_others = true;
         return;
@@ -404,8 +404,8 @@ pub(super) fn change_leases(
         let _memory = memory;
         leases::loaded(&broker).await;
         let mut changed = PendingPopLeaseChanges::default();
-        let said = work.execute(&broker, &asked.reply, &mut changed.writer);
-        changed.answers.push((asked, said));
+        let payload = work.execute(&broker, &asked.reply, &mut changed.writer);
+        changed.answers.push((asked, payload));
         let mut out = BytesMut::new();
         let mut pending = Vec::new();
         finish(&broker, &mut changed, &mut pending, &mut out);
@@ -438,10 +438,10 @@ pub(super) fn finish(
         return;
     }
     let stored = leases::store_for_response(broker, &mut changed.writer);
-    for (asked, said) in changed.answers.drain(..) {
+    for (asked, payload) in changed.answers.drain(..) {
         match &stored {
             Ok(_) if asked.reply.oneway => {}
-            Ok(target) => pending.push(asked.pending(said, *target)),
+            Ok(target) => pending.push(asked.pending(payload, *target)),
             Err(refused) => {
                 let refused = RemotingCommand::from(refused.clone());
                 super::respond_inline(&refused.reply_to(&asked.reply), out);
@@ -736,7 +736,9 @@ pub(crate) fn polling_info(
     let header: PollingInfoRequestHeader = request.header()?;
     topic_of(broker, &header.topic)?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
-    let waiting = broker.held.waiting_pops(group, topic, header.queue_id);
+    let waiting = broker
+        .suspended_polls
+        .waiting_pops(group, topic, header.queue_id);
     let header = PollingInfoResponseHeader {
         polling_num: i32::try_from(waiting).unwrap_or(i32::MAX),
     };

@@ -63,8 +63,8 @@ pub(crate) async fn consume_message_directly(
             return Ok(None);
         };
         // The consumer's user needs the same permission.
-        if let Some((guard, consumer)) = Authorizer::of(&state).zip(consumer) {
-            Principal::of_client(Some(&guard), &consumer).read_message(
+        if let Some((authorizer, consumer)) = Authorizer::of(&state).zip(consumer) {
+            Principal::of_client(Some(&authorizer), &consumer).read_message(
                 &state,
                 needs,
                 Some(&group),

@@ -261,7 +261,7 @@ fn store(
         config: &broker.node.config(),
         table: &broker.metadata.topics.table(),
     };
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let sent = principal.authorize(sent).ok()?;
     let stored = appender.put(&mut PutMessageBuffers::default(), &sent);
     let AppendedMessage {
@@ -275,6 +275,6 @@ fn store(
         offset: i64::try_from(appended.phy_offset).ok()?,
     };
     broker
-        .wait_written(appended.end, era)
+        .wait_written(appended.end, epoch)
         .then_some((id, appended.queue_offset, delay))
 }

@@ -142,18 +142,24 @@ fn table(context: &BrokerServices) -> BTreeMap<String, String> {
         stats.get_time_max_ms().to_string(),
     );
 
-    let mornings = stats.midnight_totals();
+    let midnight_totals = stats.midnight_totals();
     put(
         "msgPutTotalYesterdayMorning",
-        mornings.put_yesterday.to_string(),
+        midnight_totals.put_yesterday.to_string(),
     );
-    put("msgPutTotalTodayMorning", mornings.put_today.to_string());
+    put(
+        "msgPutTotalTodayMorning",
+        midnight_totals.put_today.to_string(),
+    );
     put("msgPutTotalTodayNow", times.to_string());
     put(
         "msgGetTotalYesterdayMorning",
-        mornings.get_yesterday.to_string(),
+        midnight_totals.get_yesterday.to_string(),
     );
-    put("msgGetTotalTodayMorning", mornings.get_today.to_string());
+    put(
+        "msgGetTotalTodayMorning",
+        midnight_totals.get_today.to_string(),
+    );
     put("msgGetTotalTodayNow", stats.get_total().to_string());
 
     let commit_log_ratio = format!("{:.2}", store_stats.commit_log_disk_ratio);

@@ -46,7 +46,7 @@ pub(super) fn send(
         .topics
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let putter = MessageAppender {
         broker,
         config: &config,
@@ -84,7 +84,7 @@ pub(super) fn send(
             created = matches!(stored.topic, ResolvedTopic::Made(_));
             local.driven = true;
             if !request.header.is_oneway() {
-                queue_ack(local, request, stored, era);
+                queue_ack(local, request, stored, epoch);
             }
         }
         // Settings and topics are not kept, because they may change during the wait.
@@ -113,10 +113,10 @@ fn queue_ack(
     local: &mut ConnectionState,
     request: &RemotingRequestView<'_>,
     stored: AppendedMessage<'_>,
-    era: u64,
+    epoch: u64,
 ) {
     let appended = stored.appended;
-    let said = match stored.ticket {
+    let payload = match stored.ticket {
         Some(TransactionOrRecallHandle::Transaction(id)) => SendAckPayload::HalfMessage(id),
         Some(TransactionOrRecallHandle::Recall(handle)) => SendAckPayload::Waiting(handle),
         None if appended.records.len() > 1 => {
@@ -133,11 +133,11 @@ fn queue_ack(
             queue_id: stored.queue_id,
             queue_offset: appended.queue_offset,
             phy_offset: appended.phy_offset,
-            said,
+            payload,
             end: appended.end,
             bytes: request.frame_len,
             started: request.received,
-            era,
+            epoch,
         },
     };
     if stored.topic.is_registered() {

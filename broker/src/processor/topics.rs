@@ -228,21 +228,21 @@ pub(super) fn delete_topics(
     broker: &BrokerState,
     topics: impl Iterator<Item = String>,
 ) -> Result<(), RequestError> {
-    let agreement = &broker.metadata.agreement;
-    let now = agreement.current_version();
+    let committer = &broker.metadata.committer;
+    let now = committer.current_version();
     for topic in topics {
         broker.metadata.topics.delete(&topic)?;
         broker.lite.remove_clients(|key, _| key.parent == topic);
-        if !agreement.is_shared() {
+        if !committer.is_shared() {
             broker
                 .purge_topic(&topic, None)
                 .map_err(|error| RequestError::system_error(error.to_string()))?;
         }
     }
-    if agreement.is_shared() {
+    if committer.is_shared() {
         // Each member of the group deletes the topic's queues and offsets when the deletion is
         // committed.
-        broker.pools.blocking.wait(agreement.wait_committed(now))?;
+        broker.pools.blocking.wait(committer.wait_committed(now))?;
     }
     Ok(())
 }

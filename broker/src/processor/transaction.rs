@@ -123,10 +123,10 @@ pub(crate) fn resume_check_half_message(
             "can not find message by the id {id}"
         )));
     };
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let appended = half_queue::resume(broker, record)?;
     broker.store.drive();
-    if broker.wait_written(appended.end, era) {
+    if broker.wait_written(appended.end, epoch) {
         ok()
     } else {
         Err(RequestError::system_error(

@@ -46,11 +46,11 @@ pub(super) async fn change(
     let role = broker.node.role.current();
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {
-            let before = broker.metadata.agreement.current_version();
-            let era = broker.acks.epoch();
+            let before = broker.metadata.committer.current_version();
+            let epoch = broker.acks.epoch();
             let response = make(&broker, from, &request)?;
-            broker.confirm_metadata(era).await?;
-            broker.metadata.agreement.wait_committed(before).await?;
+            broker.confirm_metadata(epoch).await?;
+            broker.metadata.committer.wait_committed(before).await?;
             Ok(response)
         }
         (ReplicaRole::Slave, Some(master)) => {

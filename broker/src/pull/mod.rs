@@ -160,7 +160,10 @@ pub(crate) fn serve(
                 return refusal.reply_to(&job.reply_key()).encode(out);
             }
             let wait = job.suspend.unwrap_or_default();
-            if let Some(job) = broker.held.hold(connection, job, Instant::now() + wait) {
+            if let Some(job) = broker
+                .suspended_polls
+                .hold(connection, job, Instant::now() + wait)
+            {
                 // The pull was not kept, because a message arrived meanwhile or the connection is
                 // closed. Try once more, without waiting.
                 if let PullAttemptOutcome::Cold(job) = run(broker, connection, job, out, false) {
@@ -174,7 +177,7 @@ pub(crate) fn serve(
 /// Retries the pulls that wait for a queue, because its offset was reset or its topic was deleted.
 pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     if let Some(queue) = broker.store.find_queue(topic, queue_id) {
-        let woken = broker.held.wake_queue(&queue);
+        let woken = broker.suspended_polls.wake_queue(&queue);
         if !woken.is_empty() {
             resume_on_blocking_pool(broker, woken);
         }
@@ -191,13 +194,19 @@ pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, woken: Vec<Susp
 /// Retries waiting pulls, because a message arrived or their waiting time is over.
 pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
     let mut out = BytesMut::new();
-    for held in woken {
+    for suspended in woken {
         out.clear();
-        match run(broker, &held.connection, held.job, &mut out, false) {
+        match run(
+            broker,
+            &suspended.connection,
+            suspended.job,
+            &mut out,
+            false,
+        ) {
             PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
-                held.connection.send_encoded(&out);
+                suspended.connection.send_encoded(&out);
             }
-            PullAttemptOutcome::Cold(job) => read_cold(broker, &held.connection, job),
+            PullAttemptOutcome::Cold(job) => read_cold(broker, &suspended.connection, job),
         }
     }
 }
@@ -491,7 +500,7 @@ fn verdict(
             verdict,
             result,
             job.offset,
-            broker.copies.is_master_reachable(),
+            broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
         _ => verdict,

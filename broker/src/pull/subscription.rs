@@ -73,7 +73,7 @@ pub(crate) fn check(
         ReplicaRole::Master => true,
         // Name servers may show this slave in its master's place.
         ReplicaRole::Slave if config.enable_slave_acting_master => {
-            config.slave_read_enable || !broker.copies.is_master_reachable()
+            config.slave_read_enable || !broker.metadata_sync.is_master_reachable()
         }
         ReplicaRole::Slave => config.slave_read_enable,
         ReplicaRole::Undecided => false,
@@ -193,7 +193,7 @@ pub(crate) fn check(
         };
         Duration::from_millis(u64::try_from(asked).unwrap_or(0)).min(longest)
     });
-    let full = broker.held.len() >= usize::try_from(config.max_long_polls).unwrap_or(0);
+    let full = broker.suspended_polls.len() >= usize::try_from(config.max_long_polls).unwrap_or(0);
     let suggest = if config.slave_read_enable {
         (
             group_config.which_broker_when_consume_slowly,
@@ -384,7 +384,7 @@ fn parse_failed(reason: impl std::fmt::Display) -> RequestError {
 }
 
 fn tags(broker: &BrokerState, expression: &str) -> Result<SubscriptionFilter, RequestError> {
-    broker.expressions.tags(expression).map_err(parse_failed)
+    broker.filters.tags(expression).map_err(parse_failed)
 }
 
 fn sql(
@@ -397,7 +397,7 @@ fn sql(
             "expressions are of type TAG or SQL92, not {kind}"
         )));
     }
-    broker.expressions.sql(expression).map_err(parse_failed)
+    broker.filters.sql(expression).map_err(parse_failed)
 }
 
 fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> {

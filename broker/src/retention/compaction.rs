@@ -249,7 +249,7 @@ impl CompactionService {
         let BrokerState { store, acks, .. } = &*self.state;
         let mut from = queue.min_offset();
         loop {
-            let era = acks.epoch();
+            let epoch = acks.epoch();
             let mut newest = store
                 .newest_records(queue, from, below, self.worker.stopped())
                 .map_err(|error| self.failure(error))?;
@@ -257,7 +257,7 @@ impl CompactionService {
                 let is_master = self.state.node.is_master();
                 // Appends are compared with the list since it exists. Earlier ones must be visible
                 // first.
-                if is_master && !self.state.wait_written(store.appended(), era) {
+                if is_master && !self.state.wait_written(store.appended(), epoch) {
                     return Err(CompactionError::InDoubt);
                 }
                 let left = newest.catch_up(self.worker.stopped());
@@ -265,7 +265,7 @@ impl CompactionService {
                     break;
                 }
                 if is_master {
-                    self.copy(queue, &newest, era)?;
+                    self.copy(queue, &newest, epoch)?;
                     continue;
                 }
                 let lowest = newest.min_phy_offset().unwrap_or(below);
@@ -306,7 +306,7 @@ impl CompactionService {
         &self,
         queue: &Arc<ConsumeQueue>,
         newest: &CompactionScan<'_>,
-        era: u64,
+        epoch: u64,
     ) -> Result<(), CompactionError> {
         let records = newest.to_copy();
         let mut rest = records.as_slice();
@@ -333,7 +333,7 @@ impl CompactionService {
                 }
             }
             let end = self.append(queue, newest, copies)?;
-            if !self.state.wait_written(end, era) {
+            if !self.state.wait_written(end, epoch) {
                 return Err(CompactionError::InDoubt);
             }
         }

@@ -826,7 +826,7 @@ pub(crate) async fn wait_for_new_topic(broker: &BrokerState, topic: &Topic) -> O
     // In a dledger group the message is behind its topic in the same log. If the topic's outcome is
     // unknown, so is the message's, and the message's response reports it. In the other modes the
     // topic's record may come second.
-    let since = broker.metadata.agreement.current_version();
+    let since = broker.metadata.committer.current_version();
     let end = broker.wait_for_metadata(since).await.unwrap_or(Some(0))?;
     topic.set_registered();
     Some(end)

@@ -145,7 +145,7 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     let properties = String::from_utf8_lossy(&properties);
     // The new record has the time of the message, so both are in the same slot, and the message is
     // not delivered.
-    let era = broker.acks.epoch();
+    let epoch = broker.acks.epoch();
     let stored = put_message(
         broker,
         &InnerMessage {
@@ -164,7 +164,7 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     );
     let safe = stored
         .map_err(DurabilityError::from)
-        .and_then(|stored| broker.wait_durable(stored.end, era));
+        .and_then(|stored| broker.wait_durable(stored.end, epoch));
     match safe {
         Ok(response_code::SUCCESS) => Ok(handle.unique_key),
         Ok(code) => refuse(code, "it is stored, but no slave has it"),

@@ -339,11 +339,11 @@ fn a_pop_whose_consumer_has_gone_passes_its_wake_up_on() {
     let (environment, master) = (&history.environment, history.master());
     let mut response = master.connection.request(request);
     assert!(environment.poll(&mut response).is_none());
-    let held = &master.state.held;
-    while held.waiting_pops(POP_GROUP, TOPICS[0], -1) == 0 {
+    let suspended_polls = &master.state.suspended_polls;
+    while suspended_polls.waiting_pops(POP_GROUP, TOPICS[0], -1) == 0 {
         environment.runtime.block_on(tokio::task::yield_now());
     }
-    let next = held.register_pop(SuspendedPopCriteria {
+    let next = suspended_polls.register_pop(SuspendedPopCriteria {
         group: POP_GROUP.into(),
         topic: TOPICS[0].into(),
         queue_id: None,
@@ -351,7 +351,7 @@ fn a_pop_whose_consumer_has_gone_passes_its_wake_up_on() {
         connection: 0,
     });
     master.connection.close();
-    held.wake_pop(TOPICS[0], POP_GROUP);
+    suspended_polls.wake_pop(TOPICS[0], POP_GROUP);
     environment.finish_tasks();
     assert_eq!(next.unwrap().woken().now_or_never(), Some(()));
 }

@@ -395,7 +395,11 @@ impl History {
             .complete(ha_steps(slave, Some(master)).align());
         let after = slave.state.store.written();
         if let Err(reason) = &aligned {
-            assert_eq!(slave.state.link.status().refused, Some(true), "{reason}");
+            assert_eq!(
+                slave.state.ha_client.status().refused,
+                Some(true),
+                "{reason}"
+            );
         }
         // What the slave has cut off may be the copies for which it has deleted a file.
         let min = slave.state.store.min_phy_offset();

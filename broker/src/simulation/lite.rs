@@ -180,8 +180,8 @@ impl History {
         let broker = &self.master().state;
         LITE_QUEUES.into_iter().find(|queue| {
             let mut next = broker.metadata.offsets.query(group, queue, 0).unwrap_or(0);
-            if let Some(consumption) = broker.leases.find(group, queue)
-                && let Some(leases) = consumption.lock().unwrap().queues.get(&PopQueueId::LITE)
+            if let Some(topic_leases) = broker.leases.find(group, queue)
+                && let Some(leases) = topic_leases.lock().unwrap().queues.get(&PopQueueId::LITE)
             {
                 next = match leases.batches() {
                     0 => next.max(leases.next()),

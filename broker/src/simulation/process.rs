@@ -285,7 +285,7 @@ impl SimulatedBroker {
             (BackgroundStep::StateLog, _) => state.state_log.tick(),
             (BackgroundStep::LiteExpiry, _) => self.lite_expiry.step(state),
             (BackgroundStep::Export, _) => self.state_log.export(),
-            (BackgroundStep::WriteConfigFiles, _) => assert!(state.metadata.saver.flush()),
+            (BackgroundStep::WriteConfigFiles, _) => assert!(state.metadata.config_writer.flush()),
             (BackgroundStep::Compaction, _) => self.compaction.step(&|| false),
             (BackgroundStep::Timers, _) => {
                 let timers = &state.timers;
@@ -316,7 +316,7 @@ impl SimulatedBroker {
     pub(super) fn close(&mut self) {
         self.deliver_to(None);
         self.state_log.stop();
-        self.state.metadata.saver.stop();
+        self.state.metadata.config_writer.stop();
         self.state.store.shutdown();
     }
 

@@ -87,7 +87,7 @@ fn end(
     half_message: &[u8],
     may_block: bool,
 ) -> Result<Option<DurabilityTarget>, RequestError> {
-    let era = appender.broker.acks.epoch();
+    let epoch = appender.broker.acks.epoch();
     let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
     let principal = request.principal();
     principal.check_stored(request.code(), published(half.topic))?;
@@ -101,7 +101,7 @@ fn end(
     Ok(ended.map(|ended| DurabilityTarget {
         level: ended.level,
         end: ended.end,
-        era,
+        epoch,
     }))
 }
 

@@ -299,7 +299,7 @@ struct TransactionOpMessages {
 }
 
 impl TransactionOpMessages {
-    fn new(half: &HalfMessage<'_>, fate: HalfMessageState, check_times: i32) -> Self {
+    fn new(half: &HalfMessage<'_>, half_state: HalfMessageState, check_times: i32) -> Self {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.own.to_string());
         if half.offset.origin != half.offset.own {
@@ -309,7 +309,7 @@ impl TransactionOpMessages {
         }
         Self {
             bodies,
-            properties: lossy(op_properties(fate, check_times)),
+            properties: lossy(op_properties(half_state, check_times)),
         }
     }
 

@@ -199,7 +199,7 @@ impl TransactionCheckService {
             half_messages,
             ..
         } = &*self.state;
-        let era = half_messages.invalidate();
+        let generation = half_messages.invalidate();
         let committed = |topic| {
             let (min, max) = (store.min_offset(topic, 0), store.max_offset(topic, 0));
             metadata
@@ -223,8 +223,8 @@ impl TransactionCheckService {
             .filter_map(|position| store.record_at_known(position))
         {
             if let Ok(op) = MessageRecordView::parse(&bytes) {
-                for (offset, fate) in op_states(&op) {
-                    reading.op(offset, fate);
+                for (offset, half_state) in op_states(&op) {
+                    reading.op(offset, half_state);
                 }
             }
         }
@@ -240,15 +240,15 @@ impl TransactionCheckService {
                 Ok(()) => {
                     // The op messages also finish the originals of copies, so they are read, too.
                     half_messages.forget_escaped();
-                    let era = self.state.acks.epoch();
-                    return self.state.wait_written(store.appended(), era) && self.read_queues();
+                    let epoch = self.state.acks.epoch();
+                    return self.state.wait_written(store.appended(), epoch) && self.read_queues();
                 }
                 Err(error) => {
                     tracing::warn!(%error, "after a restart, transactions that a slave has handed over may be delivered twice");
                 }
             }
         }
-        let is_read = !self.is_stopped() && half_messages.replace(reading, era);
+        let is_read = !self.is_stopped() && half_messages.replace(reading, generation);
         if is_read {
             let open = half_messages.count(half_end);
             tracing::debug!(open, from = begin.half, "read the half messages");
@@ -471,7 +471,7 @@ impl TransactionCheckService {
         if moves.is_empty() {
             return Ok(());
         }
-        let era = self.state.acks.epoch();
+        let epoch = self.state.acks.epoch();
         let appended = match move_half_messages(&self.state, moves) {
             Ok(appended) => appended,
             Err(
@@ -498,7 +498,7 @@ impl TransactionCheckService {
                 return Err(error);
             }
         };
-        if !self.state.wait_written(appended.end, era) {
+        if !self.state.wait_written(appended.end, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
         let mut asked = 0;
@@ -639,11 +639,11 @@ impl TransactionCheckService {
         let turn = half.offset.origin.wrapping_add(times.into());
         let turn = usize::try_from(turn).unwrap_or(0);
         // Anybody can join a producer group, and the question contains the message.
-        let guard = Authorizer::of(&self.state);
+        let authorizer = Authorizer::of(&self.state);
         let members = clients
             .producers
             .connections_from(half.group, turn, |member| {
-                let producer = Principal::of_client(guard.as_ref(), member);
+                let producer = Principal::of_client(authorizer.as_ref(), member);
                 producer.may(request_code::END_TRANSACTION, published(half.topic))
             });
         let mut found = ProducerAvailability::Absent;

@@ -82,9 +82,10 @@ impl ActingMasterCluster {
     /// Waits until the slave has the log and all metadata of its master.
     async fn copied(&self, master: &Broker, slave: &Broker) {
         eventually("the slave has the log", async || level(master, slave)).await;
-        let copied = slave.state.copies.last_sync_ms();
+        let copied = slave.state.metadata_sync.last_sync_ms();
         eventually("the slave has the tables", async || {
-            slave.state.copies.last_sync_ms() > copied && slave.state.copies.is_master_reachable()
+            slave.state.metadata_sync.last_sync_ms() > copied
+                && slave.state.metadata_sync.is_master_reachable()
         })
         .await;
         eventually("the slave has the rest", async || level(master, slave)).await;
@@ -329,7 +330,7 @@ async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_deli
     send(&to_master, "DELAY\u{1}5\u{2}", "delivered by the slave").await;
     send(&to_master, "DELAY\u{1}5\u{2}", "left").await;
     eventually("the slave has the log and the tables", async || {
-        level(&master, &slave) && slave.state.copies.last_sync_ms() > 0
+        level(&master, &slave) && slave.state.metadata_sync.last_sync_ms() > 0
     })
     .await;
 

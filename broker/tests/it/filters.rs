@@ -151,11 +151,14 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     producer.call(order(1, b"-")).await;
     let waiting = client.call(sql(1, "price BETWEEN 5 AND 6 AND region = 'eu'", 60_000));
     let sends = async {
-        eventually("the pull waits", async || broker.state.held.len() == 1).await;
+        eventually("the pull waits", async || {
+            broker.state.suspended_polls.len() == 1
+        })
+        .await;
         for price in [2, 3, 4] {
             producer.call(order(price, b"-")).await;
         }
-        assert_eq!(broker.state.held.len(), 1);
+        assert_eq!(broker.state.suspended_polls.len(), 1);
         producer.call(order(5, b"-")).await;
     };
     let (response, ()) = tokio::join!(waiting, sends);
@@ -163,7 +166,10 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     // At the end of its time it has passed what it did not want.
     let waiting = client.call(sql(5, "price > 9", 500));
     let sends = async {
-        eventually("the pull waits", async || broker.state.held.len() == 1).await;
+        eventually("the pull waits", async || {
+            broker.state.suspended_polls.len() == 1
+        })
+        .await;
         producer.call(order(6, b"-")).await;
     };
     let (response, ()) = tokio::join!(waiting, sends);

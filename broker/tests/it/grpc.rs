@@ -543,8 +543,9 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
     let leases = &rig.broker.state.leases;
     let due = || {
         let consumption = leases.find("G", "T").unwrap();
-        let book = consumption.lock().unwrap();
-        book.queues
+        let lease_queues = consumption.lock().unwrap();
+        lease_queues
+            .queues
             .values()
             .find_map(|queue| queue.next_expiry())
             .unwrap()

@@ -182,7 +182,7 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
     .await;
     points_at(&slave, &master);
     eventually("copied", async || {
-        slave.state.copies.last_sync_ms() > 0
+        slave.state.metadata_sync.last_sync_ms() > 0
             && level(&master, &slave)
             && slave.state.state_log.attach()
     })

@@ -172,7 +172,10 @@ impl LiteClient {
         rig: &TestBroker,
         cause: impl Future<Output = ()>,
     ) -> Vec<LiteMessage> {
-        let (held, own) = (&rig.broker.state.held, format!("chat${}", self.id));
+        let (held, own) = (
+            &rig.broker.state.suspended_polls,
+            format!("chat${}", self.id),
+        );
         let waiting = |name: &str| held.waiting_pops(self.group, name, -1);
         let later = async {
             eventually("the pop waits", async || {

@@ -81,7 +81,7 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
     let [first, second] = polls.map(|(client, topic, next)| {
         client.send(pull_request("%LMQ%reader", topic, 0, next, "*", 20_000))
     });
-    let held = &rig.broker.state.held;
+    let held = &rig.broker.state.suspended_polls;
     let send = async {
         eventually("both polls to wait", async || held.len() == 2).await;
         rig.admin.produce("T", 0, "25", &named(&[ODD, ALL])).await;

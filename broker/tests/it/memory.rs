@@ -74,7 +74,7 @@ async fn consumers_of_one_large_message_share_it() {
         peer.write_all(&frame).await.unwrap();
         peers.push(peer);
     }
-    let held = &rig.broker.state.held;
+    let held = &rig.broker.state.suspended_polls;
     eventually("all wait", async || held.len() == CONSUMERS).await;
     produce(&rig, &vec![7; MESSAGE]).await;
     for peer in &peers {
@@ -276,7 +276,10 @@ async fn the_filter_of_waiting_polls_counts_once_and_needs_room() {
     let sql = "a = 1 OR ".repeat(50) + "TAGS = 'wanted'";
     for (kind, expression) in [("TAG", many_tags("wanted")), ("SQL92", sql)] {
         let rig = rig().await;
-        let (pool, held) = (&rig.broker.state.node.memory.polls, &rig.broker.state.held);
+        let (pool, held) = (
+            &rig.broker.state.node.memory.polls,
+            &rig.broker.state.suspended_polls,
+        );
         let mut peer = slow_peer(&rig).await;
         let others = pool.charge(pool.limit());
         for poll in polls(kind, &expression) {
@@ -322,7 +325,7 @@ async fn a_request_that_waits_counts_with_its_decoded_fields() {
     peer.write_all(&notification.to_frame()).await.unwrap();
     let state = &rig.broker.state;
     eventually("it waits", async || {
-        state.held.waiting_pops("N", "T", 0) == 1
+        state.suspended_polls.waiting_pops("N", "T", 0) == 1
     })
     .await;
     assert!(state.node.memory.requests.used() > FIELDS * size_of::<(String, String)>());

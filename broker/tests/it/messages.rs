@@ -243,11 +243,15 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
         let client = TestClient::of(&broker);
         async move { client.pull("T", 0, 1, "TagA || TagB", 30_000).await }
     });
-    eventually("waiting", async || broker.state.held.len() == 1).await;
+    eventually("waiting", async || broker.state.suspended_polls.len() == 1).await;
     client
         .send("T", &properties(&[("TAGS", "TagC")]), b"unwanted")
         .await;
-    assert_eq!(broker.state.held.len(), 1, "another tag wakes nobody");
+    assert_eq!(
+        broker.state.suspended_polls.len(),
+        1,
+        "another tag wakes nobody"
+    );
     client
         .send("T", &properties(&[("TAGS", "TagB")]), b"wanted")
         .await;
@@ -271,10 +275,13 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
                 .await
         }
     });
-    eventually("waiting again", async || broker.state.held.len() == 1).await;
+    eventually("waiting again", async || {
+        broker.state.suspended_polls.len() == 1
+    })
+    .await;
     gone.client.disconnect(&gone.address);
     eventually("a closed connection takes its pulls along", async || {
-        broker.state.held.is_empty()
+        broker.state.suspended_polls.is_empty()
     })
     .await;
     assert!(waiting.await.unwrap().is_err());
@@ -862,7 +869,7 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
         }
     }
     eventually("all wait", async || {
-        broker.state.held.len() == CONNECTIONS * EACH
+        broker.state.suspended_polls.len() == CONNECTIONS * EACH
     })
     .await;
     for queue in 0..4 {
@@ -873,7 +880,7 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
     }
     let codes = pulls.join_all().await;
     assert_eq!(codes, vec![response_code::SUCCESS; CONNECTIONS * EACH]);
-    assert!(broker.state.held.is_empty());
+    assert!(broker.state.suspended_polls.is_empty());
     broker.shutdown().await;
 }
 

@@ -175,7 +175,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
     let waiting = rig.client();
     let poll = pop(&waiting, "G", "32", LONG);
     let later = async {
-        let held = &rig.broker.state.held;
+        let held = &rig.broker.state.suspended_polls;
         eventually("the poll waits", async || {
             held.waiting_pops("G", "T", -1) == 1
         })
@@ -646,7 +646,7 @@ async fn consumers_can_ask_before_they_pop() {
     let waiting = rig.client();
     let woken = waiting.send(notification.clone());
     let later = async {
-        let held = &rig.broker.state.held;
+        let held = &rig.broker.state.suspended_polls;
         eventually("the request waits", async || {
             held.waiting_pops("G", "T", 0) == 1
         })
@@ -870,7 +870,7 @@ async fn a_waiting_pop_reads_the_topic_that_was_created_again() {
     pop(&rig.admin, "G", "32", LONG).await;
     let consumer = rig.client();
     let (new, ()) = tokio::join!(pop(&consumer, "G", "32", LONG), async {
-        let held = &rig.broker.state.held;
+        let held = &rig.broker.state.suspended_polls;
         eventually("the poll waits", async || {
             held.waiting_pops("G", "T", -1) == 1
         })
@@ -936,7 +936,7 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
         let client = rig.client();
         tokio::spawn(async move { messages("G", &client.send(request).await) })
     };
-    let held = &rig.broker.state.held;
+    let held = &rig.broker.state.suspended_polls;
     let first = ordered("0").await.unwrap();
     let other_queue = ordered("1");
     eventually("one poll", async || held.waiting_pops("G", "T", 1) == 1).await;
@@ -960,10 +960,13 @@ async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
         state.store.max_offset("%RETRY%G_T", 0) == 1
     })
     .await;
-    state.metadata.offsets.persist(&state.metadata.saver);
+    state
+        .metadata
+        .offsets
+        .persist(&state.metadata.config_writer);
     let fields = [("groupName", "G"), ("cleanOffset", "true")];
     rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
-    state.metadata.saver.flush();
+    state.metadata.config_writer.flush();
     let saved = std::fs::read_to_string(
         rig.directory
             .path()

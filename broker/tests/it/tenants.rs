@@ -320,8 +320,11 @@ impl TenantBroker {
         );
         add("transactions", &state.half_messages.open(0, 100, 100));
         let leases = state.leases.find(GROUP, TOPIC).and_then(|leases| {
-            let book = leases.lock()?;
-            let queues = book.queues.iter().filter(|(_, queue)| !queue.is_idle());
+            let lease_queues = leases.lock()?;
+            let queues = lease_queues
+                .queues
+                .iter()
+                .filter(|(_, queue)| !queue.is_idle());
             Some(
                 queues
                     .map(|(id, queue)| (*id, Vec::from_iter(queue.summary())))

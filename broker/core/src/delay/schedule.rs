@@ -104,7 +104,7 @@ pub struct ScheduleMessageService {
     store: Arc<MessageStore>,
     clock: Arc<dyn Clock>,
     delivery: DueMessageDeliverer,
-    saver: Arc<ConfigFileWriter>,
+    config_writer: Arc<ConfigFileWriter>,
     path: PathBuf,
     persist_interval: Duration,
     levels: DelayLevels,
@@ -128,7 +128,7 @@ struct DelayLevelProgress {
     unconfirmed: VecDeque<(u64, i32, i64)>,
     /// Incremented when the offsets are replaced. A delivery that began before must not change
     /// them.
-    era: u64,
+    generation: u64,
     version: DataVersion,
     /// End of the last delivered message in the log.
     end: u64,
@@ -196,7 +196,7 @@ impl ScheduleMessageService {
         store: Arc<MessageStore>,
         clock: Arc<dyn Clock>,
         delivery: DueMessageDeliverer,
-        saver: Arc<ConfigFileWriter>,
+        config_writer: Arc<ConfigFileWriter>,
         persist_interval_ms: i64,
     ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
@@ -204,7 +204,7 @@ impl ScheduleMessageService {
             delivery,
             store,
             clock,
-            saver,
+            config_writer,
             path,
             persist_interval: Duration::from_millis(persist_interval_ms.unsigned_abs()),
             levels,
@@ -235,19 +235,19 @@ impl ScheduleMessageService {
     /// removed, cut or replaced, or if the table came from another broker. Call this before a
     /// master accepts its first message; otherwise that message could count as delivered.
     pub fn correct_offsets(&self) {
-        let (offsets, era) = {
+        let (offsets, generation) = {
             let delivered = self.delivered.lock();
-            (delivered.offsets.clone(), delivered.era)
+            (delivered.offsets.clone(), delivered.generation)
         };
         for (level, offset) in offsets {
             let queue = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level));
             let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-            self.correct(level, offset, (min, end), era);
+            self.correct(level, offset, (min, end), generation);
         }
     }
 
     /// Returns the offset in the queue at which delivery continues.
-    fn correct(&self, level: i32, offset: i64, (min, end): (i64, i64), era: u64) -> i64 {
+    fn correct(&self, level: i32, offset: i64, (min, end): (i64, i64), generation: u64) -> i64 {
         let corrected = offset.min(end).max(min);
         if corrected != offset {
             tracing::warn!(
@@ -256,7 +256,7 @@ impl ScheduleMessageService {
                 corrected,
                 "corrected the offset of a delay level, which was outside of its queue"
             );
-            self.advance(level, corrected, 0, era);
+            self.advance(level, corrected, 0, generation);
         }
         corrected
     }
@@ -383,7 +383,8 @@ impl ScheduleMessageService {
     pub fn persist_logged(&self) {
         let mut delivered = self.delivered.lock();
         if std::mem::take(&mut delivered.is_logged_only) {
-            self.saver.save(self.path.clone(), delivered.encode());
+            self.config_writer
+                .save(self.path.clone(), delivered.encode());
         }
     }
 
@@ -395,15 +396,16 @@ impl ScheduleMessageService {
         }
         delivered.replace(wrapper.offset_table);
         delivered.version = wrapper.data_version.unwrap_or_default();
-        self.saver.save(self.path.clone(), delivered.encode());
+        self.config_writer
+            .save(self.path.clone(), delivered.encode());
     }
 
     /// Copies offsets back from a slave (45). The higher offset is kept.
     pub fn recover_from_slave(&self, wrapper: DelayOffsetSerializeWrapper) {
         let mut delivered = self.delivered.lock();
-        for (level, told) in wrapper.offset_table {
-            let own = delivered.offsets.entry(level).or_insert(told);
-            *own = (*own).max(told);
+        for (level, remote) in wrapper.offset_table {
+            let own = delivered.offsets.entry(level).or_insert(remote);
+            *own = (*own).max(remote);
         }
         delivered.readable = delivered.offsets.clone();
         delivered.checkpoint = None;
@@ -412,7 +414,8 @@ impl ScheduleMessageService {
         {
             delivered.version = version;
         }
-        self.saver.save(self.path.clone(), delivered.encode());
+        self.config_writer
+            .save(self.path.clone(), delivered.encode());
     }
 
     /// `(level, delivered offset, highest offset)` of every level that was ever used, for the
@@ -458,7 +461,7 @@ impl ScheduleMessageService {
     fn save_checkpoint(&self) -> bool {
         let checkpoint = &mut self.delivered.lock().checkpoint;
         if let Some((_, text)) = checkpoint.take_if(|(end, _)| *end <= self.store.flushed()) {
-            self.saver.save(self.path.clone(), text);
+            self.config_writer.save(self.path.clone(), text);
         }
         checkpoint.is_some()
     }
@@ -576,15 +579,15 @@ impl ScheduleMessageService {
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
             return Ok(DelayLevelNextStep::Idle);
         };
-        let (mut offset, era) = {
+        let (mut offset, generation) = {
             let delivered = self.delivered.lock();
             let offset = delivered.offsets.get(&level).copied().unwrap_or(0);
-            (offset, delivered.era)
+            (offset, delivered.generation)
         };
         // Retention moves the lowest offset. Everything else was corrected before the first message
         // arrived.
         let range = (queue.min_offset(), queue.max_offset());
-        offset = self.correct(level, offset, range, era);
+        offset = self.correct(level, offset, range, generation);
         let units =
             self.store
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
@@ -624,7 +627,7 @@ impl ScheduleMessageService {
         let count = i64::try_from(due.len()).unwrap_or(0);
         let progress = DeliveryProgress::of_levels([(level, offset + count)]);
         let end = self.deliver(&due, &progress, target)?;
-        self.advance(level, offset + count, end, era);
+        self.advance(level, offset + count, end, generation);
         Ok(if matches!(next, DelayLevelNextStep::At(_)) {
             next
         } else {
@@ -702,9 +705,9 @@ impl ScheduleMessageService {
         self.delivery.deliver(&due, progress, target)
     }
 
-    fn advance(&self, level: i32, offset: i64, end: u64, era: u64) {
+    fn advance(&self, level: i32, offset: i64, end: u64, generation: u64) {
         let mut delivered = self.delivered.lock();
-        if delivered.era != era {
+        if delivered.generation != generation {
             return;
         }
         delivered.unconfirmed.push_back((end, level, offset));
@@ -732,7 +735,7 @@ impl DelayLevelProgress {
         self.unconfirmed.clear();
         self.checkpoint = None;
         self.end = 0;
-        self.era += 1;
+        self.generation += 1;
     }
 
     /// The offsets up to which all delivered messages are visible. So a slave that copies these

@@ -542,11 +542,11 @@ impl LiteSubscriptionTable {
     }
 
     /// Must follow each successful [`Self::change`].
-    pub fn resume(&self, key: LiteClientKey<'_>, held: &PullRequestHoldService) {
+    pub fn resume(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         if let Some(client) = self.table.lock().client_mut(key) {
             client.pauses = client.pauses.saturating_sub(1);
         }
-        self.wake_if_ready(key, held);
+        self.wake_if_ready(key, suspended_polls);
     }
 
     /// Ends all subscriptions of the clients that `is_gone` selects. It also gets the time since
@@ -575,7 +575,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Marks the lite topics of new messages.
-    pub fn arrived(&self, arrivals: &[MessageArrival], held: &PullRequestHoldService) {
+    pub fn arrived(&self, arrivals: &[MessageArrival], suspended_polls: &PullRequestHoldService) {
         // This comes after the queues have moved; the counterpart is in `update`.
         fence(Ordering::SeqCst);
         if !self.is_used.load(Ordering::Relaxed) {
@@ -588,16 +588,24 @@ impl LiteSubscriptionTable {
             };
             let table = table.get_or_insert_with(|| self.table.lock());
             for (group, members) in table.parents.get_mut(parent).into_iter().flatten() {
-                let wake = |client: &str| held.wake_pop(&waiting_name(parent, client), group);
+                let wake =
+                    |client: &str| suspended_polls.wake_pop(&waiting_name(parent, client), group);
                 members.mark_ready(name, wake);
             }
         }
     }
 
     /// Marks a lite topic for one group, whose offset or leases there have changed.
-    pub fn mark_ready(&self, parent: &str, group: &str, name: &str, held: &PullRequestHoldService) {
+    pub fn mark_ready(
+        &self,
+        parent: &str,
+        group: &str,
+        name: &str,
+        suspended_polls: &PullRequestHoldService,
+    ) {
         if let Some(members) = self.table.lock().group_mut(parent, group) {
-            let wake = |client: &str| held.wake_pop(&waiting_name(parent, client), group);
+            let wake =
+                |client: &str| suspended_polls.wake_pop(&waiting_name(parent, client), group);
             members.mark_ready(name, wake);
         }
     }
@@ -607,7 +615,7 @@ impl LiteSubscriptionTable {
     pub fn mark_all_ready(
         &self,
         is_selected: impl Fn(LiteClientKey<'_>) -> bool,
-        held: &PullRequestHoldService,
+        suspended_polls: &PullRequestHoldService,
     ) {
         let now = self.clock.monotonic();
         for (parent, groups) in &mut self.table.lock().parents {
@@ -628,7 +636,7 @@ impl LiteSubscriptionTable {
                     if let Some(wildcard) = &mut members.wildcard {
                         wildcard.is_scanned = false;
                     }
-                    held.wake_pop(&key.waiting_name(members.wildcard.is_some()), group);
+                    suspended_polls.wake_pop(&key.waiting_name(members.wildcard.is_some()), group);
                 }
             }
         }
@@ -724,7 +732,7 @@ impl LiteSubscriptionTable {
     }
 
     /// Wakes a pop that waits for the client's ready list, if that is not empty.
-    pub fn wake_if_ready(&self, key: LiteClientKey<'_>, held: &PullRequestHoldService) {
+    pub fn wake_if_ready(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         let table = self.table.lock();
         let Some(group) = table.group(key.parent, key.group) else {
             return;
@@ -734,7 +742,7 @@ impl LiteSubscriptionTable {
             None => group.clients.get(key.client).map(|client| &client.ready),
         };
         if ready.is_some_and(|ready| ready.len() > 0) {
-            held.wake_pop(&key.waiting_name(group.wildcard.is_some()), key.group);
+            suspended_polls.wake_pop(&key.waiting_name(group.wildcard.is_some()), key.group);
         }
     }
 

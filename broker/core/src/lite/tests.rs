@@ -100,8 +100,8 @@ fn a_group_that_may_have_missed_a_new_subscription_repeats_no_eviction() {
         |name| name == "b",
         7,
     );
-    let told = outcome.unwrap().evictions.into_iter().map(|e| e.lite_topic);
-    assert_eq!(String::from_iter(told), "b");
+    let evicted = outcome.unwrap().evictions.into_iter().map(|e| e.lite_topic);
+    assert_eq!(String::from_iter(evicted), "b");
     assert_eq!(subscribed(&table, "1"), "a");
 }
 
@@ -135,12 +135,12 @@ fn a_list_that_cannot_fit_is_refused_before_its_names_are_looked_at() {
 
 #[test]
 fn a_busy_lite_topic_does_not_pass_the_others() {
-    let (table, held) = (table(), PullRequestHoldService::default());
+    let (table, suspended_polls) = (table(), PullRequestHoldService::default());
     change(&table, "1", PartialAdd, "abc", RULES).unwrap();
     let mut served = String::new();
     for _ in 0..6 {
         let name = table.take_ready(key("1")).unwrap();
-        table.mark_ready("P", "G", &name, &held);
+        table.mark_ready("P", "G", &name, &suspended_polls);
         served += &name;
     }
     assert_eq!(served, "abcabc");

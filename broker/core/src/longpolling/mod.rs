@@ -230,8 +230,8 @@ impl PullRequestHoldService {
             if waiting.is_empty() {
                 table.queues.remove(&queue);
             }
-            for held in &woken[before..] {
-                table.forget(held);
+            for suspended in &woken[before..] {
+                table.forget(suspended);
             }
         }
         self.count.fetch_sub(woken.len(), Ordering::Relaxed);
@@ -243,8 +243,8 @@ impl PullRequestHoldService {
     pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
         let woken = table.queues.remove(&key(queue)).unwrap_or_default();
-        for held in &woken {
-            table.forget(held);
+        for suspended in &woken {
+            table.forget(suspended);
         }
         self.count.fetch_sub(woken.len(), Ordering::Relaxed);
         woken
@@ -253,7 +253,11 @@ impl PullRequestHoldService {
     /// Takes all pulls, because this broker is no longer the master.
     pub fn take_all(&self) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
-        let woken: Vec<SuspendedPull> = table.queues.drain().flat_map(|(_, held)| held).collect();
+        let woken: Vec<SuspendedPull> = table
+            .queues
+            .drain()
+            .flat_map(|(_, suspended)| suspended)
+            .collect();
         table.deadlines.clear();
         table.connections.clear();
         self.count.fetch_sub(woken.len(), Ordering::Relaxed);
@@ -269,9 +273,9 @@ impl PullRequestHoldService {
                 break;
             }
             table.deadlines.remove(&(at, id));
-            if let Some(held) = table.take(queue, id) {
-                table.forget(&held);
-                expired.push(held);
+            if let Some(suspended) = table.take(queue, id) {
+                table.forget(&suspended);
+                expired.push(suspended);
             }
         }
         self.count.fetch_sub(expired.len(), Ordering::Relaxed);
@@ -284,11 +288,11 @@ impl PullRequestHoldService {
             return;
         }
         let mut table = self.table.lock();
-        let held = table.connections.remove(&connection).unwrap_or_default();
+        let suspended = table.connections.remove(&connection).unwrap_or_default();
         let mut dropped = 0;
-        for (id, queue) in held {
-            if let Some(held) = table.take(queue, id) {
-                table.deadlines.remove(&(held.deadline, id));
+        for (id, queue) in suspended {
+            if let Some(suspended) = table.take(queue, id) {
+                table.deadlines.remove(&(suspended.deadline, id));
                 dropped += 1;
             }
         }
@@ -319,19 +323,19 @@ impl SuspendedPullTable {
     fn take(&mut self, queue: SuspendedPullQueueKey, id: u64) -> Option<SuspendedPull> {
         let waiting = self.queues.get_mut(&queue)?;
         let at = waiting.iter().position(|h| h.id == id)?;
-        let held = waiting.swap_remove(at);
+        let suspended = waiting.swap_remove(at);
         if waiting.is_empty() {
             self.queues.remove(&queue);
         }
-        Some(held)
+        Some(suspended)
     }
 
     /// Removes a pull from the other indexes.
-    fn forget(&mut self, held: &SuspendedPull) {
-        self.deadlines.remove(&(held.deadline, held.id));
-        let connection = held.connection.id();
+    fn forget(&mut self, suspended: &SuspendedPull) {
+        self.deadlines.remove(&(suspended.deadline, suspended.id));
+        let connection = suspended.connection.id();
         if let Some(ids) = self.connections.get_mut(&connection) {
-            ids.retain(|(id, _)| *id != held.id);
+            ids.retain(|(id, _)| *id != suspended.id);
             if ids.is_empty() {
                 self.connections.remove(&connection);
             }

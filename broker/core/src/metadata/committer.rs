@@ -202,9 +202,9 @@ impl MetadataChangeBatch {
 
 /// A point in time for [`MetadataCommitter::wait_committed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MetadataCommitEra {
+pub struct MetadataCommitEpoch {
     /// Incremented each time the outcome of changes becomes unknown.
-    pub era: u64,
+    pub epoch: u64,
 }
 
 /// The outcome of a change is unknown.
@@ -244,30 +244,30 @@ pub trait MetadataCommitter: Send + Sync {
     fn propose(&self, changes: MetadataChangeBatch) -> Result<(), MetadataCommitError>;
 
     /// The current point in time, for [`MetadataCommitter::wait_committed`].
-    fn current_version(&self) -> MetadataCommitEra;
+    fn current_version(&self) -> MetadataCommitEpoch;
 
     /// Whether all changes so far are durable, and no outcome has become unknown since then.
-    fn is_committed(&self, since: MetadataCommitEra) -> bool;
+    fn is_committed(&self, since: MetadataCommitEpoch) -> bool;
 
     /// Waits until all changes so far are durable. Fails if the outcome of one has become unknown
     /// since then.
-    fn wait_committed(&self, since: MetadataCommitEra) -> MetadataCommitFuture<'_>;
+    fn wait_committed(&self, since: MetadataCommitEpoch) -> MetadataCommitFuture<'_>;
 }
 
 /// For a broker that decides alone. It keeps the changes for [`crate::state_log`]. They count as
 /// committed when their file is written; an administrator's request also waits for their record
 /// ([`crate::BrokerState::confirm_metadata`]).
 pub struct LocalMetadataCommitter {
-    saver: Arc<ConfigFileWriter>,
+    config_writer: Arc<ConfigFileWriter>,
     unlogged: Mutex<Vec<MetadataChangeBatch>>,
     is_copy: AtomicBool,
 }
 
 impl LocalMetadataCommitter {
-    /// `saver` is the thread that writes the files.
-    pub fn new(saver: Arc<ConfigFileWriter>) -> Self {
+    /// `config_writer` is the thread that writes the files.
+    pub fn new(config_writer: Arc<ConfigFileWriter>) -> Self {
         Self {
-            saver,
+            config_writer,
             unlogged: Mutex::default(),
             is_copy: AtomicBool::new(false),
         }
@@ -319,21 +319,21 @@ impl MetadataCommitter for LocalMetadataCommitter {
         Ok(())
     }
 
-    fn current_version(&self) -> MetadataCommitEra {
-        MetadataCommitEra { era: 0 }
+    fn current_version(&self) -> MetadataCommitEpoch {
+        MetadataCommitEpoch { epoch: 0 }
     }
 
-    fn is_committed(&self, _since: MetadataCommitEra) -> bool {
-        self.saver.is_idle()
+    fn is_committed(&self, _since: MetadataCommitEpoch) -> bool {
+        self.config_writer.is_idle()
     }
 
     /// If a file cannot be written, the response is delayed only for a short time. The saver logs
     /// the error and tries again.
-    fn wait_committed(&self, _since: MetadataCommitEra) -> MetadataCommitFuture<'_> {
+    fn wait_committed(&self, _since: MetadataCommitEpoch) -> MetadataCommitFuture<'_> {
         Box::pin(async {
-            if !self.saver.is_idle() {
-                let saver = Arc::clone(&self.saver);
-                let _ = tokio::task::spawn_blocking(move || saver.flush()).await;
+            if !self.config_writer.is_idle() {
+                let config_writer = Arc::clone(&self.config_writer);
+                let _ = tokio::task::spawn_blocking(move || config_writer.flush()).await;
             }
             Ok(())
         })

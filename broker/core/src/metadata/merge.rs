@@ -31,21 +31,21 @@ pub fn offsets(
     let queues: BTreeSet<i32> = local.keys().chain(master.keys()).copied().collect();
     let mut kept = OffsetsByQueue::new();
     for queue in queues {
-        let (here, told) = (local.get(&queue).copied(), master.get(&queue).copied());
-        let changed = seen.is_some_and(|seen| seen.get(&queue).copied() != told);
+        let (here, remote) = (local.get(&queue).copied(), master.get(&queue).copied());
+        let changed = seen.is_some_and(|seen| seen.get(&queue).copied() != remote);
         let offset = match (here, own.get(&queue).copied()) {
-            (Some(here), Some(base)) if !changed || told > Some(base) => {
-                Some(committed(here, base, told))
+            (Some(here), Some(base)) if !changed || remote > Some(base) => {
+                Some(committed(here, base, remote))
             }
-            (Some(here), None) if !changed => told.map(|told| told.max(here)),
-            _ => told,
+            (Some(here), None) if !changed => remote.map(|remote| remote.max(here)),
+            _ => remote,
         };
-        match (offset == told, told) {
+        match (offset == remote, remote) {
             (true, _) => {
                 own.remove(&queue);
             }
-            (false, Some(told)) => {
-                own.entry(queue).and_modify(|base| *base = told);
+            (false, Some(remote)) => {
+                own.entry(queue).and_modify(|base| *base = remote);
             }
             (false, None) => {}
         }
@@ -105,28 +105,28 @@ pub fn returning_master_offsets(
             None => Ordering::Equal,
         };
         for (key, queues) in &slave.offset_table {
-            for (queue, told) in queues {
+            for (queue, remote) in queues {
                 if age == Ordering::Less || base(slave, key, *queue).is_some() {
                     continue;
                 }
                 let offset = own.entry(key.clone()).or_default().entry(*queue);
-                let offset = offset.or_insert(*told);
+                let offset = offset.or_insert(*remote);
                 *offset = match age {
-                    Ordering::Greater => *told,
-                    _ => (*offset).max(*told),
+                    Ordering::Greater => *remote,
+                    _ => (*offset).max(*remote),
                 };
             }
         }
     }
     for slave in &slaves {
         for (key, queues) in &slave.offset_table {
-            for (queue, told) in queues {
+            for (queue, remote) in queues {
                 if let Some(base) = base(slave, key, *queue) {
                     let queues = own.entry(key.clone()).or_default();
                     let master = queues.get(queue).copied();
                     let offset = match version {
-                        Some(_) => Some(committed(*told, base, master)),
-                        None => with_logged(*told, base, master),
+                        Some(_) => Some(committed(*remote, base, master)),
+                        None => with_logged(*remote, base, master),
                     };
                     queues.extend(offset.map(|offset| (*queue, offset)));
                 }
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn what_was_committed_here_stays_until_the_master_has_it() {
         let none = None::<i64>;
-        for (here, base, seen, told, kept, open) in [
+        for (here, base, seen, remote, kept, open) in [
             // The master cannot be reached, or its offset has not changed. The slave's offset is
             // kept, even if it is lower than the master's.
             (50, 10, None, Some(10), Some(50), true),
@@ -197,9 +197,9 @@ mod tests {
                 &queue(Some(here)),
                 &mut own,
                 seen_table.as_ref(),
-                &queue(told),
+                &queue(remote),
             );
-            let case = format!("{here} {base} {seen:?} {told:?}");
+            let case = format!("{here} {base} {seen:?} {remote:?}");
             assert_eq!(found, queue(kept), "{case}");
             assert_eq!(!own.is_empty(), open, "{case}");
         }

@@ -13,19 +13,19 @@ use crate::config_file::ConfigFileWriter;
 #[derive(Debug)]
 pub struct MessageRequestModeManager {
     path: PathBuf,
-    saver: Arc<ConfigFileWriter>,
+    config_writer: Arc<ConfigFileWriter>,
     table: Mutex<MessageRequestModeSerializeWrapper>,
 }
 
 impl MessageRequestModeManager {
     pub fn load(
         path: PathBuf,
-        saver: Arc<ConfigFileWriter>,
+        config_writer: Arc<ConfigFileWriter>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let table = config_file::read(&path)?.unwrap_or_default();
         Ok(Self {
             path,
-            saver,
+            config_writer,
             table: Mutex::new(table),
         })
     }
@@ -80,7 +80,7 @@ impl MessageRequestModeManager {
 
     fn save(&self, table: &MessageRequestModeSerializeWrapper) {
         match serde_json::to_string_pretty(table) {
-            Ok(text) => self.saver.save(self.path.clone(), text),
+            Ok(text) => self.config_writer.save(self.path.clone(), text),
             Err(error) => tracing::error!(%error, "cannot encode the request modes"),
         }
     }

@@ -114,9 +114,9 @@ impl From<String> for UserChangeError {
 /// The users of this broker.
 pub struct UserManager {
     path: PathBuf,
-    saver: Arc<ConfigFileWriter>,
+    config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
-    agreement: Arc<dyn MetadataCommitter>,
+    committer: Arc<dyn MetadataCommitter>,
     settings: AuthSettings,
     /// The super users of the configuration.
     configured: UsersByName,
@@ -132,11 +132,11 @@ impl UserManager {
     pub fn load(
         path: PathBuf,
         settings: AuthSettings,
-        saver: Arc<ConfigFileWriter>,
+        config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        agreement: Arc<dyn MetadataCommitter>,
+        committer: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<UserTable> = if agreement.starts_empty() {
+        let stored: Option<UserTable> = if committer.starts_empty() {
             None
         } else {
             config_file::read(&path)?
@@ -144,9 +144,9 @@ impl UserManager {
         let stored = stored.unwrap_or_default();
         let manager = Self {
             path,
-            saver,
+            config_writer,
             clock,
-            agreement,
+            committer,
             configured: CompiledAclUserTable::of(DataVersion::default(), settings.users.clone())
                 .accounts,
             settings,
@@ -253,7 +253,7 @@ impl UserManager {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
         match after {
             Some(user) => {
-                self.agreement
+                self.committer
                     .propose(MetadataChangeBatch::of_users([user.clone()]))?;
                 table.put(user);
             }
@@ -263,7 +263,7 @@ impl UserManager {
                 )));
             }
             None => {
-                self.agreement.propose(MetadataChangeBatch {
+                self.committer.propose(MetadataChangeBatch {
                     deleted_users: vec![name.to_owned()],
                     ..MetadataChangeBatch::default()
                 })?;
@@ -283,7 +283,7 @@ impl UserManager {
         if missing.is_empty() {
             return Ok(0);
         }
-        self.agreement
+        self.committer
             .propose(MetadataChangeBatch::of_users(missing.clone()))?;
         let count = missing.len();
         missing.into_iter().for_each(|user| table.put(user));
@@ -406,9 +406,9 @@ impl UserManager {
     }
 
     fn save(&self) {
-        if !self.agreement.is_shared() {
+        if !self.committer.is_shared() {
             let (table, path) = (self.table.load_full(), self.path.clone());
-            self.saver.save_later(self.path.clone(), move || {
+            self.config_writer.save_later(self.path.clone(), move || {
                 config_file::ensure_private_file(&path);
                 table.text()
             });
@@ -423,17 +423,17 @@ mod tests {
     use super::*;
     use crate::metadata::committer::LocalMetadataCommitter;
 
-    fn open(directory: &std::path::Path, saver: &Arc<ConfigFileWriter>) -> UserManager {
+    fn open(directory: &std::path::Path, config_writer: &Arc<ConfigFileWriter>) -> UserManager {
         let settings = AuthSettings {
             users: vec![User::administrator("root", "first")],
             authorizes: true,
             without_user: vec![31],
             without_permission: vec![30, 31],
         };
-        let agreement = Arc::new(LocalMetadataCommitter::new(Arc::clone(saver)));
+        let committer = Arc::new(LocalMetadataCommitter::new(Arc::clone(config_writer)));
         let clock = Arc::new(store::SystemClock);
         let path = directory.join("users.json");
-        UserManager::load(path, settings, Arc::clone(saver), clock, agreement).unwrap()
+        UserManager::load(path, settings, Arc::clone(config_writer), clock, committer).unwrap()
     }
 
     fn create(users: &UserManager, name: &str) {
@@ -449,20 +449,26 @@ mod tests {
     #[test]
     fn users_survive_a_restart_and_a_file_that_was_cut_off() {
         let directory = tempfile::tempdir().unwrap();
-        let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(directory.path(), &saver);
+        let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
+        let users = open(directory.path(), &config_writer);
         for name in ["a", "b"] {
             create(&users, name);
-            assert!(saver.flush());
+            assert!(config_writer.flush());
         }
         let names = |users: &UserManager| -> Vec<String> {
             users.all().into_iter().map(|user| user.username).collect()
         };
-        assert_eq!(names(&open(directory.path(), &saver)), ["a", "b", "root"]);
+        assert_eq!(
+            names(&open(directory.path(), &config_writer)),
+            ["a", "b", "root"]
+        );
         let path = directory.path().join("users.json");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &text[..text.len() / 2]).unwrap();
-        assert_eq!(names(&open(directory.path(), &saver)), ["a", "root"]);
+        assert_eq!(
+            names(&open(directory.path(), &config_writer)),
+            ["a", "root"]
+        );
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;
@@ -474,8 +480,8 @@ mod tests {
     #[test]
     fn configured_users_can_be_changed_but_not_deleted() {
         let directory = tempfile::tempdir().unwrap();
-        let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(directory.path(), &saver);
+        let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
+        let users = open(directory.path(), &config_writer);
         let deleted = users.change("root", |_| Ok(None)).unwrap_err().to_string();
         assert!(deleted.contains("initAuthenticationUser"), "{deleted}");
         let info = UserInfo {
@@ -491,8 +497,8 @@ mod tests {
     #[test]
     fn white_lists_name_requests_that_need_no_user_or_no_permission() {
         let directory = tempfile::tempdir().unwrap();
-        let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(directory.path(), &saver);
+        let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
+        let users = open(directory.path(), &config_writer);
         create(&users, "a");
         let here = "::1".parse().unwrap();
         let decide = |request, user| {
@@ -515,8 +521,8 @@ mod tests {
     #[test]
     fn slaves_get_the_table_in_parts() {
         let directory = tempfile::tempdir().unwrap();
-        let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(directory.path(), &saver);
+        let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
+        let users = open(directory.path(), &config_writer);
         ["a", "b", "c"].iter().for_each(|name| create(&users, name));
         let (mut all, mut after) = (UserTable::default(), Some(String::new()));
         let mut parts = 0;
@@ -527,7 +533,7 @@ mod tests {
             (after, parts) = (next, parts + 1);
         }
         assert_eq!(parts, 3);
-        let slave = open(&directory.path().join("slave"), &saver);
+        let slave = open(&directory.path().join("slave"), &config_writer);
         slave.sync_from_master(all);
         assert_eq!(slave.rows(), users.rows());
         assert_eq!(slave.data_version(), users.data_version());

@@ -154,13 +154,13 @@ mod tests {
             term: 0,
         };
         let holder = ReplicaRoleWatch::new(slave.clone());
-        let mut told = holder.subscribe();
+        let mut receiver = holder.subscribe();
         holder.set(slave);
-        assert!(!told.has_changed().unwrap());
+        assert!(!receiver.has_changed().unwrap());
         holder.update(|now| now.master.ha_address = Some("10.0.0.1:10912".into()));
-        assert!(told.has_changed().unwrap());
+        assert!(receiver.has_changed().unwrap());
         assert_eq!(
-            told.borrow_and_update().master.ha_address.as_deref(),
+            receiver.borrow_and_update().master.ha_address.as_deref(),
             Some("10.0.0.1:10912")
         );
         assert_eq!(holder.role(), ReplicaRole::Slave);

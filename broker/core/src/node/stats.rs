@@ -202,7 +202,7 @@ pub struct BrokerStatsManager {
     broker_get: Arc<StatsItem>,
     totals: BrokerMessageTotals,
     samples: Mutex<VecDeque<MessageTotalsSnapshot>>,
-    mornings: Mutex<MidnightMessageTotals>,
+    midnight_totals: Mutex<MidnightMessageTotals>,
     items_sampled_at_ms: AtomicI64,
     /// [`Self::idle_ms`] counts from here at the earliest.
     quiet_from_ms: AtomicI64,
@@ -259,7 +259,7 @@ impl BrokerStatsManager {
             broker_get: Arc::default(),
             totals: BrokerMessageTotals::default(),
             samples: Mutex::default(),
-            mornings: Mutex::default(),
+            midnight_totals: Mutex::default(),
             items_sampled_at_ms: AtomicI64::new(0),
             quiet_from_ms: AtomicI64::new(0),
         };
@@ -444,20 +444,20 @@ impl BrokerStatsManager {
     }
 
     fn watch_midnight(&self, day: i64) {
-        let mut mornings = self.mornings.lock();
+        let mut midnight_totals = self.midnight_totals.lock();
         // If the clock is set back over midnight, this is not a new day, and neither is the same
         // midnight when it comes again.
-        let again = day < mornings.day && mornings.day - day <= 1;
+        let again = day < midnight_totals.day && midnight_totals.day - day <= 1;
         if again {
             return;
         }
-        if mornings.day != 0 && mornings.day < day {
-            mornings.put_yesterday = mornings.put_today;
-            mornings.get_yesterday = mornings.get_today;
-            mornings.put_today = self.put_total();
-            mornings.get_today = self.get_total();
+        if midnight_totals.day != 0 && midnight_totals.day < day {
+            midnight_totals.put_yesterday = midnight_totals.put_today;
+            midnight_totals.get_yesterday = midnight_totals.get_today;
+            midnight_totals.put_today = self.put_total();
+            midnight_totals.get_today = self.get_total();
         }
-        mornings.day = day;
+        midnight_totals.day = day;
     }
 
     fn tps(&self, of: impl Fn(&MessageTotalsSnapshot) -> u64) -> TpsRates {
@@ -544,7 +544,7 @@ impl BrokerStatsManager {
     }
 
     pub fn midnight_totals(&self) -> MidnightMessageTotals {
-        *self.mornings.lock()
+        *self.midnight_totals.lock()
     }
 
     fn existing(&self, name: &str, key: &str) -> Option<Arc<StatsItem>> {
@@ -680,11 +680,11 @@ mod tests {
         stats.tick(ms(1000), 2);
         stats.put(&topic, 4, 1);
         stats.tick(ms(2000), 3);
-        let mornings = stats.midnight_totals();
+        let midnight_totals = stats.midnight_totals();
         assert_eq!(
             (
-                mornings.put_yesterday,
-                mornings.put_today,
+                midnight_totals.put_yesterday,
+                midnight_totals.put_today,
                 stats.put_total()
             ),
             (3, 7, 7)

@@ -88,7 +88,7 @@ pub struct GroupTopicPopLeases {
     pub group: Box<str>,
     /// The topic.
     pub topic: Box<str>,
-    book: Mutex<PopLeaseQueues>,
+    lease_queues: Mutex<PopLeaseQueues>,
 }
 
 /// The queues of a [`GroupTopicPopLeases`].
@@ -117,7 +117,7 @@ impl GroupTopicPopLeases {
     /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
     /// again from the log.
     pub fn lock(&self) -> Option<MutexGuard<'_, PopLeaseQueues>> {
-        Some(self.book.lock()).filter(|book| !book.closed)
+        Some(self.lease_queues.lock()).filter(|lease_queues| !lease_queues.closed)
     }
 }
 
@@ -192,7 +192,7 @@ pub struct PopLeaseTable {
     known: watch::Sender<bool>,
     /// Incremented each time the table is cleared. Leases that were read for an earlier value are
     /// ignored.
-    era: Mutex<u64>,
+    generation: Mutex<u64>,
     /// Batches that were read from the log, until their holders are back.
     unclaimed: Mutex<PopBatchesByHolder>,
     /// Whether there are too many leases.
@@ -207,7 +207,7 @@ impl Default for PopLeaseTable {
         Self {
             table: RwLock::default(),
             known: watch::Sender::new(false),
-            era: Mutex::default(),
+            generation: Mutex::default(),
             unclaimed: Mutex::default(),
             is_full: AtomicBool::new(false),
             random: AtomicU64::new(0),
@@ -236,7 +236,7 @@ impl PopLeaseTable {
             Arc::new(GroupTopicPopLeases {
                 group: group.into(),
                 topic: topic.into(),
-                book: Mutex::default(),
+                lease_queues: Mutex::default(),
             })
         };
         Arc::clone(topics.entry(topic.into()).or_insert_with(new))
@@ -258,36 +258,44 @@ impl PopLeaseTable {
     /// say everything.
     pub fn remove_if(
         &self,
-        consumption: &GroupTopicPopLeases,
+        topic_leases: &GroupTopicPopLeases,
         is_done: impl FnOnce(&PopLeaseQueues) -> bool,
     ) {
         let mut table = self.table.write();
-        let mut book = consumption.book.lock();
-        if !book.closed && is_done(&book) {
-            book.closed = true;
-            if let Some(topics) = table.get_mut(&consumption.group) {
-                topics.remove(&consumption.topic);
+        let mut lease_queues = topic_leases.lease_queues.lock();
+        if !lease_queues.closed && is_done(&lease_queues) {
+            lease_queues.closed = true;
+            if let Some(topics) = table.get_mut(&topic_leases.group) {
+                topics.remove(&topic_leases.topic);
                 if topics.is_empty() {
-                    table.remove(&consumption.group);
+                    table.remove(&topic_leases.group);
                 }
             }
         }
     }
 
     /// [`Self::remove_if`] no message is on lease.
-    pub fn remove_if_idle(&self, consumption: &GroupTopicPopLeases) {
-        if consumption.lock().is_some_and(|book| book.is_idle()) {
-            self.remove_if(consumption, PopLeaseQueues::is_idle);
+    pub fn remove_if_idle(&self, topic_leases: &GroupTopicPopLeases) {
+        if topic_leases
+            .lock()
+            .is_some_and(|lease_queues| lease_queues.is_idle())
+        {
+            self.remove_if(topic_leases, PopLeaseQueues::is_idle);
         }
     }
 
     /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
     pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
         // Leases that are being read may include these queues, so they are read again.
-        *self.era.lock() += 1;
-        for consumption in self.all() {
-            let GroupTopicPopLeases { group, topic, book } = &*consumption;
-            book.lock()
+        *self.generation.lock() += 1;
+        for topic_leases in self.all() {
+            let GroupTopicPopLeases {
+                group,
+                topic,
+                lease_queues,
+            } = &*topic_leases;
+            lease_queues
+                .lock()
                 .queues
                 .retain(|id, _| !is_deleted(group, topic, *id));
         }
@@ -307,25 +315,30 @@ impl PopLeaseTable {
     /// Clears the table, because the log may change without it. Returns the value that
     /// [`Self::replace`] needs.
     pub fn invalidate(&self) -> u64 {
-        let mut era = self.era.lock();
-        *era += 1;
+        let mut generation = self.generation.lock();
+        *generation += 1;
         self.known.send_replace(false);
         self.unclaimed.lock().clear();
         let table = std::mem::take(&mut *self.table.write());
-        for consumption in table.values().flat_map(BTreeMap::values) {
-            consumption.book.lock().closed = true;
+        for topic_leases in table.values().flat_map(BTreeMap::values) {
+            topic_leases.lease_queues.lock().closed = true;
         }
         self.wake_reviver();
-        *era
+        *generation
     }
 
-    /// Sets leases that were read from the log. Returns false if the table was cleared since `era`.
+    /// Sets leases that were read from the log. Returns false if the table was cleared since `generation`.
     ///
     /// Nobody could renew leases while there was no master. So those with a holder last at least
     /// until `held_until`, and wait for [`Self::claim`].
-    pub fn replace(&self, mut reading: PopLeaseTableLoader, era: u64, held_until: i64) -> bool {
-        let current = self.era.lock();
-        if *current != era {
+    pub fn replace(
+        &self,
+        mut reading: PopLeaseTableLoader,
+        generation: u64,
+        held_until: i64,
+    ) -> bool {
+        let current = self.generation.lock();
+        if *current != generation {
             return false;
         }
         let mut unclaimed = PopBatchesByHolder::new();
@@ -342,21 +355,21 @@ impl PopLeaseTable {
         }
         let mut table = PopLeasesByGroup::new();
         for ((group, topic), queues) in reading.0 {
-            let consumption = GroupTopicPopLeases {
+            let topic_leases = GroupTopicPopLeases {
                 group: group.clone(),
                 topic: topic.clone(),
-                book: Mutex::new(PopLeaseQueues {
+                lease_queues: Mutex::new(PopLeaseQueues {
                     queues,
                     ..PopLeaseQueues::default()
                 }),
             };
             let topics = table.entry(group).or_default();
-            topics.insert(topic, Arc::new(consumption));
+            topics.insert(topic, Arc::new(topic_leases));
         }
         // A pop that came before may have made an entry.
         let before = std::mem::replace(&mut *self.table.write(), table);
-        for consumption in before.values().flat_map(BTreeMap::values) {
-            consumption.book.lock().closed = true;
+        for topic_leases in before.values().flat_map(BTreeMap::values) {
+            topic_leases.lease_queues.lock().closed = true;
         }
         *self.unclaimed.lock() = unclaimed;
         self.known.send_replace(true);

@@ -259,19 +259,19 @@ fn the_retry_topic_of_a_pop_names_group_and_topic() {
 fn leases_are_void_when_they_must_be_read_again() {
     let leases = PopLeaseTable::default();
     let late = leases.invalidate();
-    let era = leases.invalidate();
+    let generation = leases.invalidate();
     assert!(!leases.replace(PopLeaseTableLoader::default(), late, 0));
-    assert!(leases.replace(PopLeaseTableLoader::default(), era, 0) && leases.is_loaded());
-    let consumption = leases.open("G", "T");
-    assert!(consumption.lock().is_some());
-    assert!(Arc::ptr_eq(&consumption, &leases.open("G", "T")));
-    leases.remove_if(&consumption, |_| false);
+    assert!(leases.replace(PopLeaseTableLoader::default(), generation, 0) && leases.is_loaded());
+    let topic_leases = leases.open("G", "T");
+    assert!(topic_leases.lock().is_some());
+    assert!(Arc::ptr_eq(&topic_leases, &leases.open("G", "T")));
+    leases.remove_if(&topic_leases, |_| false);
     assert!(leases.find("G", "T").is_some());
-    leases.remove_if(&consumption, |_| true);
-    assert!(consumption.lock().is_none() && leases.find("G", "T").is_none());
-    let consumption = leases.open("G", "T");
+    leases.remove_if(&topic_leases, |_| true);
+    assert!(topic_leases.lock().is_none() && leases.find("G", "T").is_none());
+    let topic_leases = leases.open("G", "T");
     leases.invalidate();
-    assert!(consumption.lock().is_none() && !leases.is_loaded());
+    assert!(topic_leases.lock().is_none() && !leases.is_loaded());
 }
 
 #[test]
@@ -292,8 +292,8 @@ fn holders_are_read_from_a_summary_and_claim_their_batches_once() {
 
     let table = PopLeaseTable::default();
     assert!(table.replace(reading, table.invalidate(), 9_000));
-    let consumption = table.find("G", "T").unwrap();
-    let mut queue = consumption.lock().unwrap().queues[&TOPIC].clone();
+    let topic_leases = table.find("G", "T").unwrap();
+    let mut queue = topic_leases.lock().unwrap().queues[&TOPIC].clone();
     assert_eq!(queue.expired(8_999, 9).batches, [(ids[1], vec![1])]);
     table.forget_unclaimed(8_999);
     let claim = |number| table.claim(holder(number)).pop().map(|held| held.batch);

@@ -51,19 +51,19 @@ impl HaClientState {
 
     /// Notes that the connection is not open, with the reason.
     pub fn set_disconnected(&self, problem: String) {
-        self.update(|link| {
-            link.connected = false;
-            link.breaks += 1;
-            link.per_second = 0;
+        self.update(|ha_client| {
+            ha_client.connected = false;
+            ha_client.breaks += 1;
+            ha_client.per_second = 0;
             // The next connection compares the logs again. Until then a refused log stays refused.
-            link.refused = link.refused.filter(|refused| *refused);
-            link.problem = Some(problem);
+            ha_client.refused = ha_client.refused.filter(|refused| *refused);
+            ha_client.problem = Some(problem);
         });
     }
 
     /// Notes that the master's log ends at this position or later.
     pub fn observe_master_end(&self, master_end: u64) {
-        self.update(|link| link.master_end = link.master_end.max(Some(master_end)));
+        self.update(|ha_client| ha_client.master_end = ha_client.master_end.max(Some(master_end)));
     }
 
     /// How many bytes this slave is behind; `None` if the end of the master's log is unknown.
@@ -76,12 +76,12 @@ impl HaClientState {
 
     /// Ready if the connection is open and the slave is at most `max_lag` bytes behind.
     pub fn ready(&self, own_end: u64, max_lag: u64) -> Result<(), String> {
-        let link = self.0.lock();
-        if !link.connected {
-            let why = link.problem.as_deref().unwrap_or("not tried yet");
+        let ha_client = self.0.lock();
+        if !ha_client.connected {
+            let why = ha_client.problem.as_deref().unwrap_or("not tried yet");
             return Err(format!("not connected to its master: {why}"));
         }
-        match link.master_end {
+        match ha_client.master_end {
             None => Err("the end of the master's log is not known yet".to_owned()),
             Some(end) if end.saturating_sub(own_end) > max_lag => Err(format!(
                 "{} bytes behind its master",
@@ -98,18 +98,21 @@ mod tests {
 
     #[test]
     fn a_slave_is_ready_when_connected_and_near_its_master() {
-        let link = HaClientState::default();
-        assert!(link.ready(0, 10).is_err());
-        link.update(|l| l.connected = true);
-        assert!(link.ready(0, 10).is_err(), "nothing heard yet");
-        link.observe_master_end(100);
-        assert_eq!(link.ready(89, 10), Err("11 bytes behind its master".into()));
-        assert_eq!(link.ready(90, 10), Ok(()));
-        link.observe_master_end(50);
-        assert_eq!(link.lag(90), Some(10));
-        link.set_disconnected("gone".into());
+        let ha_client = HaClientState::default();
+        assert!(ha_client.ready(0, 10).is_err());
+        ha_client.update(|l| l.connected = true);
+        assert!(ha_client.ready(0, 10).is_err(), "nothing heard yet");
+        ha_client.observe_master_end(100);
         assert_eq!(
-            link.ready(100, 10),
+            ha_client.ready(89, 10),
+            Err("11 bytes behind its master".into())
+        );
+        assert_eq!(ha_client.ready(90, 10), Ok(()));
+        ha_client.observe_master_end(50);
+        assert_eq!(ha_client.lag(90), Some(10));
+        ha_client.set_disconnected("gone".into());
+        assert_eq!(
+            ha_client.ready(100, 10),
             Err("not connected to its master: gone".into())
         );
     }

@@ -40,15 +40,15 @@ fn milliseconds(value: impl TryInto<u64>) -> Duration {
 /// Decides on its own thread whether this broker acts for its master.
 pub(crate) struct ActingMaster {
     state: Arc<BrokerState>,
-    duties: MasterOnlyServices,
+    master_services: MasterOnlyServices,
     worker: ServiceThread,
 }
 
 impl ActingMaster {
-    pub(crate) fn new(state: &Arc<BrokerState>, duties: MasterOnlyServices) -> Self {
+    pub(crate) fn new(state: &Arc<BrokerState>, master_services: MasterOnlyServices) -> Self {
         Self {
             state: Arc::clone(state),
-            duties,
+            master_services,
             worker: ServiceThread::new("acting-master"),
         }
     }
@@ -90,8 +90,8 @@ impl ActingMaster {
     fn view(&self) -> ActingMasterInputs {
         let BrokerState {
             node,
-            copies,
-            link,
+            metadata_sync,
+            ha_client,
             acting,
             ..
         } = &*self.state;
@@ -101,8 +101,8 @@ impl ActingMaster {
             own_id: role.broker_id,
             enabled: config.enable_slave_acting_master && config.enable_remote_escape,
             has_master: role.master.address.is_some()
-                || copies.is_master_reachable()
-                || link.status().connected,
+                || metadata_sync.is_master_reachable()
+                || ha_client.status().connected,
             master_returned: acting.master_returned(),
             patience: milliseconds(config.broker_not_active_timeout_millis),
         }
@@ -147,7 +147,7 @@ impl ActingMaster {
         );
         let sender = EscapeSender::new(&self.state, self.state.masters.clone());
         if let Err(error) = self
-            .duties
+            .master_services
             .start(&DueMessageDestination::OtherMasters(Arc::new(sender)))
         {
             tracing::error!(%error, "a part of the master's work does not run");
@@ -155,9 +155,9 @@ impl ActingMaster {
     }
 
     fn end(&self) {
-        self.duties.stop();
+        self.master_services.stop();
         let metadata = &self.state.metadata;
-        metadata.offsets.persist(&metadata.saver);
+        metadata.offsets.persist(&metadata.config_writer);
         self.state.acting.end();
         tracing::info!("this slave does not act for its master any more");
     }

@@ -59,7 +59,7 @@ impl RaftChannelKind {
 }
 
 /// Encodes a greeting.
-pub(super) fn encode(identity: &RaftPeerIdentity, lane: RaftChannelKind) -> Vec<u8> {
+pub(super) fn encode(identity: &RaftPeerIdentity, channel: RaftChannelKind) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.push(VERSION);
     out.extend_from_slice(&[0; 2]);
@@ -73,7 +73,7 @@ pub(super) fn encode(identity: &RaftPeerIdentity, lane: RaftChannelKind) -> Vec<
     fact(ADDRESS, identity.address.as_bytes());
     fact(SEGMENT_SIZE, &identity.segment_size.to_be_bytes());
     fact(SYNC_FLUSH, &[identity.sync_flush.into()]);
-    fact(LANE, &[lane as u8]);
+    fact(LANE, &[channel as u8]);
     let length = (out.len() - HEAD) as u16;
     out[HEAD - 2..HEAD].copy_from_slice(&length.to_be_bytes());
     out
@@ -95,7 +95,7 @@ pub(super) fn length(head: [u8; HEAD]) -> Result<usize, &'static str> {
 
 /// Decodes the fields: who connects, and for what. `None` if a field is missing or invalid.
 pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelKind)> {
-    let (mut id, mut group, mut address, mut segment_size, mut sync_flush, mut lane) =
+    let (mut id, mut group, mut address, mut segment_size, mut sync_flush, mut channel) =
         (None, None, None, None, None, None);
     let number = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
     let word = |value: &[u8]| String::from_utf8(value.to_vec()).ok();
@@ -109,9 +109,9 @@ pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelK
             SEGMENT_SIZE => segment_size = number(value),
             SYNC_FLUSH => sync_flush = Some(value == [1]),
             LANE => {
-                lane = RaftChannelKind::ALL
+                channel = RaftChannelKind::ALL
                     .into_iter()
-                    .find(|lane| value == [*lane as u8])
+                    .find(|channel| value == [*channel as u8])
             }
             _ => {}
         }
@@ -123,7 +123,7 @@ pub(super) fn decode(mut facts: &[u8]) -> Option<(RaftPeerIdentity, RaftChannelK
         segment_size: segment_size?,
         sync_flush: sync_flush?,
     };
-    facts.is_empty().then_some((identity, lane?))
+    facts.is_empty().then_some((identity, channel?))
 }
 
 #[cfg(test)]
@@ -150,11 +150,11 @@ mod tests {
 
     #[test]
     fn greetings_survive_the_wire() {
-        for lane in RaftChannelKind::ALL {
-            let mut bytes = encode(&identity(), lane);
-            assert_eq!(read(&bytes), Some((identity(), lane)));
+        for channel in RaftChannelKind::ALL {
+            let mut bytes = encode(&identity(), channel);
+            assert_eq!(read(&bytes), Some((identity(), channel)));
             bytes.push(0);
-            assert_eq!(read(&bytes), Some((identity(), lane)), "what follows");
+            assert_eq!(read(&bytes), Some((identity(), channel)), "what follows");
         }
     }
 
@@ -164,8 +164,8 @@ mod tests {
         let facts = &bytes[HEAD..];
         let more = [facts, &[200, 3, 1, 2, 3]].concat();
         assert_eq!(decode(&more), Some((identity(), RaftChannelKind::Words)));
-        let lane = facts.len() - 3;
-        assert_eq!(decode(&facts[..lane]), None);
+        let channel = facts.len() - 3;
+        assert_eq!(decode(&facts[..channel]), None);
         assert_eq!(decode(&facts[10..]), None, "no id");
     }
 

@@ -73,11 +73,11 @@ mod tests {
 
     #[test]
     fn a_thread_that_comes_round_does_not_hang() {
-        let pulse = RaftDriverWatchdog::new(Duration::MAX);
-        pulse.beat();
-        assert!(!pulse.is_stalled());
-        assert!(!pulse.ended_within(Duration::ZERO));
-        pulse.end();
-        assert!(pulse.ended_within(Duration::MAX));
+        let watchdog = RaftDriverWatchdog::new(Duration::MAX);
+        watchdog.beat();
+        assert!(!watchdog.is_stalled());
+        assert!(!watchdog.ended_within(Duration::ZERO));
+        watchdog.end();
+        assert!(watchdog.ended_within(Duration::MAX));
     }
 }

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use broker_core::access::users::User;
 use broker_core::metadata::committer::{
-    MetadataChangeBatch, MetadataCommitEra, MetadataCommitError, MetadataCommitFuture,
+    MetadataChangeBatch, MetadataCommitEpoch, MetadataCommitError, MetadataCommitFuture,
     MetadataCommitUnknown, MetadataCommitter, SubscriptionGroupRow,
 };
 use broker_core::{BrokerState, config_file};
@@ -67,7 +67,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct MetadataApplyProgress {
     applied: u64,
     /// Incremented when changes of this member are taken back, so that their outcome is unknown.
-    era: u64,
+    epoch: u64,
 }
 
 /// A committed entry that contains changes of topics or groups.
@@ -123,7 +123,7 @@ enum MetadataThreadsState {
     Not(mpsc::Receiver<MetadataApplyJob>),
     Run {
         applier: JoinHandle<()>,
-        keeper: JoinHandle<()>,
+        checkpointer: JoinHandle<()>,
         /// Dropping this sender ends the thread.
         stop: mpsc::Sender<()>,
     },
@@ -200,7 +200,7 @@ impl ReplicatedMetadata {
             ledger: Mutex::new(ledger),
             progress: watch::Sender::new(MetadataApplyProgress {
                 applied: began.index,
-                era: 0,
+                epoch: 0,
             }),
             reached: AtomicU64::new(began.index),
             given: AtomicU64::new(0),
@@ -346,7 +346,7 @@ impl ReplicatedMetadata {
                 self.refuse(&changes.deleted_topics, false);
             }
             if !dropped.is_empty() {
-                self.progress.send_modify(|p| p.era += 1);
+                self.progress.send_modify(|p| p.epoch += 1);
             }
             dropped
         };
@@ -452,7 +452,7 @@ impl ReplicatedMetadata {
             broker: Arc::downgrade(broker),
             wake: Arc::clone(&wake),
         };
-        let mut keeper = MetadataCheckpointer {
+        let mut checkpointer = MetadataCheckpointer {
             tables: Arc::clone(self),
             broker: Arc::downgrade(broker),
             saved: self.began,
@@ -461,15 +461,15 @@ impl ReplicatedMetadata {
             looked_at: 0,
         };
         let (stop, stopped) = mpsc::channel();
-        let keeper = self.spawn("dledger-keeper", Arc::clone(&wake), move || {
-            keeper.run(&stopped);
+        let checkpointer = self.spawn("dledger-keeper", Arc::clone(&wake), move || {
+            checkpointer.run(&stopped);
             Ok(())
         })?;
         // If this fails, dropping `stop` ends the other thread.
         let applier = self.spawn("dledger-tables", wake, move || applier.run(&jobs))?;
         *threads = MetadataThreadsState::Run {
             applier,
-            keeper,
+            checkpointer,
             stop,
         };
         Ok(())
@@ -503,14 +503,14 @@ impl ReplicatedMetadata {
         let threads = std::mem::replace(&mut *self.threads.lock(), MetadataThreadsState::Ended);
         if let MetadataThreadsState::Run {
             applier,
-            keeper,
+            checkpointer,
             stop,
         } = threads
         {
             // The threads do not panic, see `spawn`.
             let _ = applier.join();
             drop(stop);
-            let _ = keeper.join();
+            let _ = checkpointer.join();
         }
     }
 
@@ -561,24 +561,24 @@ impl MetadataCommitter for ReplicatedMetadata {
         appended
     }
 
-    fn current_version(&self) -> MetadataCommitEra {
-        MetadataCommitEra {
-            era: self.progress.borrow().era,
+    fn current_version(&self) -> MetadataCommitEpoch {
+        MetadataCommitEpoch {
+            epoch: self.progress.borrow().epoch,
         }
     }
 
-    fn is_committed(&self, since: MetadataCommitEra) -> bool {
+    fn is_committed(&self, since: MetadataCommitEpoch) -> bool {
         let ledger = self.ledger.lock();
-        !ledger.has_pending() && self.progress.borrow().era == since.era
+        !ledger.has_pending() && self.progress.borrow().epoch == since.epoch
     }
 
-    fn wait_committed(&self, since: MetadataCommitEra) -> MetadataCommitFuture<'_> {
+    fn wait_committed(&self, since: MetadataCommitEpoch) -> MetadataCommitFuture<'_> {
         Box::pin(async move {
             let newest = self.ledger.lock().newest();
             let mut progress = self.progress.subscribe();
-            let done = progress.wait_for(|p| p.era != since.era || p.applied >= newest);
+            let done = progress.wait_for(|p| p.epoch != since.epoch || p.applied >= newest);
             match tokio::time::timeout(self.commit_timeout, done).await {
-                Ok(Ok(progress)) if progress.era == since.era => Ok(()),
+                Ok(Ok(progress)) if progress.epoch == since.epoch => Ok(()),
                 _ => Err(MetadataCommitUnknown),
             }
         })

@@ -15,25 +15,25 @@ const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
 /// This member, and the reports of the others.
 pub(super) struct RaftPeerIdentities {
     own: RaftPeerIdentity,
-    told: Mutex<BTreeMap<u64, RaftPeerIdentity>>,
+    announced: Mutex<BTreeMap<u64, RaftPeerIdentity>>,
 }
 
 impl RaftPeerIdentities {
     pub(super) fn new(own: RaftPeerIdentity) -> Self {
         Self {
             own,
-            told: Mutex::default(),
+            announced: Mutex::default(),
         }
     }
 
     /// Notes the greeting of a member. The error says why its connection is refused.
     pub(super) fn record_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String> {
         let before = {
-            let mut told = self.told.lock();
-            let before = told.insert(caller.id, caller.clone());
+            let mut announced = self.announced.lock();
+            let before = announced.insert(caller.id, caller.clone());
             // The ids of real members are small, so the highest are dropped.
-            while told.len() > MAX_IDENTITIES {
-                told.pop_last();
+            while announced.len() > MAX_IDENTITIES {
+                announced.pop_last();
             }
             before
         };
@@ -66,13 +66,16 @@ impl RaftPeerIdentities {
 
     /// Why the connection of some member is refused, if there is one.
     pub(super) fn config_mismatch(&self) -> Option<String> {
-        let told = self.told.lock();
-        told.values().find_map(|other| self.disagrees(other))
+        let announced = self.announced.lock();
+        announced.values().find_map(|other| self.disagrees(other))
     }
 
     /// The main port of a member.
     pub(super) fn address(&self, id: u64) -> Option<String> {
-        self.told.lock().get(&id).map(|told| told.address.clone())
+        self.announced
+            .lock()
+            .get(&id)
+            .map(|announced| announced.address.clone())
     }
 
     /// `flushDiskType` of a member, if it has reported it.
@@ -80,7 +83,7 @@ impl RaftPeerIdentities {
         if id == self.own.id {
             return Some(flush_mode(&self.own));
         }
-        self.told.lock().get(&id).map(flush_mode)
+        self.announced.lock().get(&id).map(flush_mode)
     }
 }
 
@@ -129,7 +132,7 @@ mod tests {
         for id in (2..5).chain(1_000..2_000) {
             assert_eq!(peers.record_handshake(&member(id, 1 << 20, true)), Ok(()));
         }
-        assert_eq!(peers.told.lock().len(), MAX_IDENTITIES);
+        assert_eq!(peers.announced.lock().len(), MAX_IDENTITIES);
         assert!((2..5).all(|id| peers.address(id).is_some()));
     }
 

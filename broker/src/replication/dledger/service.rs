@@ -157,7 +157,7 @@ pub struct DLedgerHandle {
     inbox: Arc<RaftDriverInbox>,
     status: Arc<Mutex<Option<RaftStatus>>>,
     failure: Arc<Mutex<Option<String>>>,
-    pulse: Arc<RaftDriverWatchdog>,
+    watchdog: Arc<RaftDriverWatchdog>,
     peers: Arc<RaftPeerIdentities>,
     store: Arc<MessageStore>,
     tables: Arc<ReplicatedMetadata>,
@@ -261,8 +261,8 @@ impl DLedgerHandle {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let told = member.take_output().tables;
-        tables.replay(broker, &told).map_err(io::Error::other)?;
+        let entries = member.take_output().tables;
+        tables.replay(broker, &entries).map_err(io::Error::other)?;
         let waker = Arc::clone(&inbox);
         tables.start(broker, Arc::new(move || waker.wake()))?;
         let identity = RaftPeerIdentity {
@@ -284,7 +284,7 @@ impl DLedgerHandle {
         )?;
         let status = Arc::new(Mutex::new(None));
         let failure = Arc::new(Mutex::new(None));
-        let pulse = Arc::new(RaftDriverWatchdog::new(stall_timeout(election_timeout)));
+        let watchdog = Arc::new(RaftDriverWatchdog::new(stall_timeout(election_timeout)));
         let mut driver = RaftDriver {
             broker: Arc::downgrade(broker),
             store: Arc::clone(&store),
@@ -299,9 +299,9 @@ impl DLedgerHandle {
             transport,
             id: config.id,
             member,
-            pulse: Arc::clone(&pulse),
+            watchdog: Arc::clone(&watchdog),
             room: CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now()),
-            unfit: None,
+            ineligibility: None,
             leads: None,
             active: BTreeSet::new(),
             register_at: None,
@@ -309,7 +309,7 @@ impl DLedgerHandle {
             needed: 0,
             changed: true,
         };
-        let told = Arc::clone(&failure);
+        let driver_failure = Arc::clone(&failure);
         let thread = std::thread::Builder::new()
             .name("dledger".to_owned())
             .spawn(move || {
@@ -321,14 +321,14 @@ impl DLedgerHandle {
                 };
                 if let Some(reason) = reason {
                     tracing::error!(reason, "this member of the dledger group stopped");
-                    *told.lock() = Some(reason);
+                    *driver_failure.lock() = Some(reason);
                     driver.resign();
                 }
                 driver.inbox.close();
                 driver.transport.stop();
-                driver.pulse.end();
+                driver.watchdog.end();
             })?;
-        let (watched, of) = (Arc::clone(&pulse), Arc::downgrade(broker));
+        let (watched, of) = (Arc::clone(&watchdog), Arc::downgrade(broker));
         let watch = std::thread::Builder::new()
             .name("dledger-watch".to_owned())
             .spawn(move || {
@@ -343,7 +343,7 @@ impl DLedgerHandle {
             inbox,
             status,
             failure,
-            pulse,
+            watchdog,
             peers,
             store,
             tables,
@@ -440,7 +440,7 @@ impl DLedgerHandle {
         if let Some(reason) = &*self.failure.lock() {
             return Err(reason.clone());
         }
-        if self.pulse.is_stalled() {
+        if self.watchdog.is_stalled() {
             return Err(
                 "the thread of this dledger member hangs, most likely because of its disk"
                     .to_owned(),
@@ -518,11 +518,11 @@ fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> 
 /// While the group's thread hangs, the others elect another leader. So this broker must not stay
 /// master, above all not at the name servers. This runs on a thread of its own, because a disk that
 /// hangs may block any other thread.
-fn watch(pulse: &RaftDriverWatchdog, broker: &BrokerState) {
-    if !pulse.is_stalled() {
+fn watch(watchdog: &RaftDriverWatchdog, broker: &BrokerState) {
+    if !watchdog.is_stalled() {
         return;
     }
-    let mut deposed = pulse.deposed();
+    let mut deposed = watchdog.deposed();
     if broker.node.role.role() != role::ReplicaRole::Master {
         return;
     }
@@ -560,10 +560,10 @@ struct RaftDriver {
     transport: RaftPeerTransport,
     id: u64,
     member: RaftMember<RaftCommitLog, RaftStateFile>,
-    pulse: Arc<RaftDriverWatchdog>,
+    watchdog: Arc<RaftDriverWatchdog>,
     room: CommitLogCapacityMonitor,
     /// Why this member must not lead, as last logged.
-    unfit: Option<LeaderIneligibility>,
+    ineligibility: Option<LeaderIneligibility>,
     /// The term in which this member leads, and whether the broker has become master for it.
     leads: Option<(u64, bool)>,
     /// Members from which this leader got a message recently.
@@ -620,7 +620,7 @@ impl RaftDriver {
                 next = Instant::now() + tick;
             }
             self.process_output()?;
-            self.pulse.beat();
+            self.watchdog.beat();
             self.restore_role()?;
             let changed = std::mem::take(&mut self.changed);
             if ticks > 0 {
@@ -821,11 +821,11 @@ impl RaftDriver {
 
     /// If the broker lost its role while the thread hung, sets the role that it has now.
     fn restore_role(&mut self) -> Result<(), RaftMemberError> {
-        if !std::mem::take(&mut *self.pulse.deposed()) {
+        if !std::mem::take(&mut *self.watchdog.deposed()) {
             return Ok(());
         }
-        if let Some((_, told)) = &mut self.leads {
-            *told = false;
+        if let Some((_, is_published)) = &mut self.leads {
+            *is_published = false;
             // It opens again when all that was appended is committed, and so part of the state.
             self.store.close_gate();
             self.become_master();
@@ -840,12 +840,12 @@ impl RaftDriver {
             .room
             .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
         self.member.set_has_space(room);
-        let unfit = self.member.ineligibility();
-        if unfit == std::mem::replace(&mut self.unfit, unfit) {
+        let ineligibility = self.member.ineligibility();
+        if ineligibility == std::mem::replace(&mut self.ineligibility, ineligibility) {
             return;
         }
         self.changed = true;
-        match unfit {
+        match ineligibility {
             Some(why) => tracing::warn!(%why, "this member cannot be leader now"),
             None => tracing::info!("this member can be leader again"),
         }
@@ -854,14 +854,14 @@ impl RaftDriver {
     /// Makes the broker the master of its group when all messages of earlier leaders are in their
     /// queues.
     fn become_master(&mut self) {
-        let Some((term, told)) = self.leads else {
+        let Some((term, is_published)) = self.leads else {
             return;
         };
         if !self.store.gate_is_open() && self.store.open_gate(term).is_err() {
             // Some of them are not in their queues yet.
             return;
         }
-        if told {
+        if is_published {
             return;
         }
         let Some(broker) = self.broker.upgrade() else {

@@ -102,9 +102,9 @@ struct RaftPeerOutbox {
 }
 
 impl RaftPeerOutbox {
-    fn new(lane: RaftChannelKind) -> Self {
+    fn new(channel: RaftChannelKind) -> Self {
         Self {
-            limit: match lane {
+            limit: match channel {
                 RaftChannelKind::Words => CONTROL_OUTBOX_BYTES,
                 RaftChannelKind::Entries => ENTRY_OUTBOX_BYTES,
             },
@@ -188,21 +188,21 @@ impl RaftPeerTransport {
             TcpListener::from_std(listener)?
         };
         let callers = Arc::<Mutex<InboundRaftConnections>>::default();
-        let door = Arc::new(RaftConnectionAcceptor {
+        let acceptor = Arc::new(RaftConnectionAcceptor {
             identity: identity.clone(),
             receiver: Arc::clone(&receiver),
             callers: Arc::clone(&callers),
-            complaints: WarningThrottle::default(),
+            warning_throttle: WarningThrottle::default(),
             tls: Arc::clone(&tls),
         });
-        let accepting = accept(listener, door, stop.clone());
-        let told = Arc::clone(&receiver);
+        let accepting = accept(listener, acceptor, stop.clone());
+        let handler = Arc::clone(&receiver);
         let thread = std::thread::Builder::new()
             .name("dledger-peers".to_owned())
             .spawn(move || {
                 let run = AssertUnwindSafe(|| runtime.block_on(accepting));
                 if catch_unwind(run).is_err() {
-                    told.on_failure();
+                    handler.on_failure();
                 }
             })?;
         Ok(Self {
@@ -234,16 +234,16 @@ impl RaftPeerTransport {
                 continue;
             }
             let stop = self.stop.child_token();
-            let outboxes = RaftChannelKind::ALL.map(|lane| {
-                let outbox = Arc::new(RaftPeerOutbox::new(lane));
+            let outboxes = RaftChannelKind::ALL.map(|channel| {
+                let outbox = Arc::new(RaftPeerOutbox::new(channel));
                 let calling = connect_loop(
                     id,
                     address.clone(),
-                    handshake::encode(&self.identity, lane),
+                    handshake::encode(&self.identity, channel),
                     (self.resolver.clone(), Arc::clone(&self.tls)),
                     Arc::clone(&outbox),
                     Arc::clone(&self.receiver),
-                    lane,
+                    channel,
                 );
                 let stop = stop.clone();
                 let task = self.handle.spawn(async move {
@@ -252,8 +252,8 @@ impl RaftPeerTransport {
                         () = calling => {}
                     }
                 });
-                let told = Arc::clone(&self.receiver);
-                self.handle.spawn(tell_panic(task, told));
+                let handler = Arc::clone(&self.receiver);
+                self.handle.spawn(report_panic(task, handler));
                 outbox
             });
             peers.insert(
@@ -317,17 +317,17 @@ async fn connect_loop(
     (resolver, tls): (HostResolver, Arc<TlsContext>),
     outbox: Arc<RaftPeerOutbox>,
     receiver: Arc<dyn RaftTransportHandler>,
-    lane: RaftChannelKind,
+    channel: RaftChannelKind,
 ) {
-    let (mut outage, mut tried) = (LogThrottle::default(), Instant::now());
+    let (mut log_throttle, mut tried) = (LogThrottle::default(), Instant::now());
     loop {
         let connected = connect(&resolver, &tls, &address).await;
         if let Err(error) = &connected
             // Only one of the two connections logs this. It is not logged at once, because the
             // members of a group start one after the other.
-            && matches!(lane, RaftChannelKind::Words)
+            && matches!(channel, RaftChannelKind::Words)
             && tried.elapsed() >= ABSENT_AFTER
-            && outage.record_failure(Instant::now(), error)
+            && log_throttle.record_failure(Instant::now(), error)
         {
             tracing::warn!(
                 "no connection to {} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs",
@@ -335,7 +335,7 @@ async fn connect_loop(
             );
         }
         if let Ok(mut stream) = connected {
-            if let Some(after) = outage.record_success(Instant::now()) {
+            if let Some(after) = log_throttle.record_success(Instant::now()) {
                 tracing::info!(
                     member = broker_core::node::settings::name_of(id),
                     ?after,
@@ -484,11 +484,11 @@ impl InboundRaftConnections {
         &mut self,
         number: u64,
         id: u64,
-        lane: RaftChannelKind,
+        channel: RaftChannelKind,
     ) -> Option<RaftPeerReceiveBudget> {
         let at = self.ungreeted.iter().position(|c| c.number == number)?;
         let caller = self.ungreeted.remove(at)?;
-        let key = (id, lane);
+        let key = (id, channel);
         if self.greeted.get(&key).is_some_and(|c| c.number > number) {
             return None;
         }
@@ -516,8 +516,8 @@ impl InboundRaftConnections {
         let whose = if stranger { UNKNOWN_PEER_ID } else { id };
         let room = self
             .rooms
-            .entry((whose, lane))
-            .or_insert_with(|| Arc::new(Semaphore::new(room_of(lane))));
+            .entry((whose, channel))
+            .or_insert_with(|| Arc::new(Semaphore::new(room_of(channel))));
         Some(Arc::clone(room))
     }
 
@@ -530,8 +530,8 @@ impl InboundRaftConnections {
     }
 }
 
-fn room_of(lane: RaftChannelKind) -> usize {
-    match lane {
+fn room_of(channel: RaftChannelKind) -> usize {
+    match channel {
         RaftChannelKind::Words => CONTROL_RECEIVE_BYTES,
         RaftChannelKind::Entries => ENTRY_RECEIVE_BYTES,
     }
@@ -561,13 +561,13 @@ struct RaftConnectionAcceptor {
     identity: RaftPeerIdentity,
     receiver: Arc<dyn RaftTransportHandler>,
     callers: Arc<Mutex<InboundRaftConnections>>,
-    complaints: WarningThrottle,
+    warning_throttle: WarningThrottle,
     tls: Arc<TlsContext>,
 }
 
 impl RaftConnectionAcceptor {
     fn complain(&self, peer: Option<SocketAddr>, why: &str) {
-        if let Some(kept_back) = self.complaints.due() {
+        if let Some(kept_back) = self.warning_throttle.due() {
             let peer = peer.map(|p| p.to_string()).unwrap_or_default();
             tracing::warn!(
                 peer,
@@ -578,7 +578,11 @@ impl RaftConnectionAcceptor {
     }
 }
 
-async fn accept(listener: TcpListener, door: Arc<RaftConnectionAcceptor>, stop: CancellationToken) {
+async fn accept(
+    listener: TcpListener,
+    acceptor: Arc<RaftConnectionAcceptor>,
+    stop: CancellationToken,
+) {
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -587,37 +591,37 @@ async fn accept(listener: TcpListener, door: Arc<RaftConnectionAcceptor>, stop: 
         let (stream, peer) = match accepted {
             Ok((stream, peer)) => (stream, canonical(peer)),
             Err(error) => {
-                door.complain(None, &error.to_string());
+                acceptor.complain(None, &error.to_string());
                 tokio::time::sleep(RETRY_AFTER).await;
                 continue;
             }
         };
-        let caller = door.callers.lock().came(&stop);
-        let (door, told) = (Arc::clone(&door), Arc::clone(&door.receiver));
+        let caller = acceptor.callers.lock().came(&stop);
+        let (acceptor, handler) = (Arc::clone(&acceptor), Arc::clone(&acceptor.receiver));
         let task = tokio::spawn(async move {
             let ended = tokio::select! {
                 () = caller.stop.cancelled() => Ok(()),
-                ended = listen(stream, &door, caller.number) => ended,
+                ended = listen(stream, &acceptor, caller.number) => ended,
             };
-            let lost = door.callers.lock().remove(caller.number);
+            let lost = acceptor.callers.lock().remove(caller.number);
             match ended {
                 Ok(()) => {}
                 Err(RaftPeerDisconnectReason::Broken(error)) => {
                     tracing::debug!(%peer, %error, "a member's connection ended")
                 }
-                Err(RaftPeerDisconnectReason::Wrong(why)) => door.complain(Some(peer), &why),
+                Err(RaftPeerDisconnectReason::Wrong(why)) => acceptor.complain(Some(peer), &why),
             }
             if let Some(id) = lost {
-                door.receiver.on_peer_lost(id);
+                acceptor.receiver.on_peer_lost(id);
             }
         });
-        tokio::spawn(tell_panic(task, told));
+        tokio::spawn(report_panic(task, handler));
     }
 }
 
-async fn tell_panic(task: JoinHandle<()>, told: Arc<dyn RaftTransportHandler>) {
+async fn report_panic(task: JoinHandle<()>, handler: Arc<dyn RaftTransportHandler>) {
     if task.await.is_err_and(|error| error.is_panic()) {
-        told.on_failure();
+        handler.on_failure();
     }
 }
 
@@ -651,38 +655,39 @@ async fn greeting(
 
 async fn listen(
     stream: TcpStream,
-    door: &RaftConnectionAcceptor,
+    acceptor: &RaftConnectionAcceptor,
     number: u64,
 ) -> Result<(), RaftPeerDisconnectReason> {
     enable_keepalive(&stream);
     let greeted = async {
-        let stream = door.tls.accept_peer_or_log(stream).await;
+        let stream = acceptor.tls.accept_peer_or_log(stream).await;
         let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
         let greeting = greeting(&mut stream).await?;
         Ok::<_, RaftPeerDisconnectReason>((stream, greeting))
     };
-    let (mut stream, (caller, lane)) = timeout(HANDSHAKE_TIMEOUT, greeted)
+    let (mut stream, (caller, channel)) = timeout(HANDSHAKE_TIMEOUT, greeted)
         .await
         .map_err(|_| wrong("it sent no greeting"))??;
-    if caller.group != door.identity.group {
+    if caller.group != acceptor.identity.group {
         return Err(wrong(format!("it belongs to the group {}", caller.group)));
     }
-    if caller.id == door.identity.id {
+    if caller.id == acceptor.identity.id {
         return Err(wrong(format!(
             "{} has the same id as this member",
             caller.address
         )));
     }
-    door.receiver
+    acceptor
+        .receiver
         .on_handshake(&caller)
         .map_err(RaftPeerDisconnectReason::Wrong)?;
-    let room = door
+    let room = acceptor
         .callers
         .lock()
-        .complete_handshake(number, caller.id, lane);
+        .complete_handshake(number, caller.id, channel);
     match room {
-        Some(room) => messages(&mut stream, caller.id, lane, &room, &*door.receiver).await,
+        Some(room) => messages(&mut stream, caller.id, channel, &room, &*acceptor.receiver).await,
         None => Ok(()),
     }
 }
@@ -708,7 +713,7 @@ async fn bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Resu
 async fn messages(
     stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
-    lane: RaftChannelKind,
+    channel: RaftChannelKind,
     room: &RaftPeerReceiveBudget,
     receiver: &dyn RaftTransportHandler,
 ) -> Result<(), RaftPeerDisconnectReason> {
@@ -717,7 +722,7 @@ async fn messages(
             "the member with the id {id} sent an invalid message"
         ))
     };
-    let most = match lane {
+    let most = match channel {
         RaftChannelKind::Words => 0,
         RaftChannelKind::Entries => MAX_FRAMES,
     };
@@ -729,14 +734,14 @@ async fn messages(
             return Err(none());
         }
         // A decoded message is less than twice as long.
-        let weight = (MESSAGE_OVERHEAD_BYTES + 2 * length + frames as usize).min(room_of(lane));
+        let weight = (MESSAGE_OVERHEAD_BYTES + 2 * length + frames as usize).min(room_of(channel));
         let room = Arc::clone(room)
             .acquire_many_owned(weight as u32)
             .await
             .map_err(io::Error::other)?;
         let message = RaftPeerMessage::decode(&bytes(stream, length).await?)
             .filter(|m| m.from == id && m.frames_len() == u64::from(frames))
-            .filter(|m| RaftChannelKind::of(m.kind) == lane)
+            .filter(|m| RaftChannelKind::of(m.kind) == channel)
             .ok_or_else(none)?;
         let frames = bytes(stream, frames as usize).await?;
         receiver.on_message(InboundRaftMessage {
@@ -773,7 +778,7 @@ mod tests {
 
     /// Reports what it receives; entries of one member are never released.
     struct RecordingHandler {
-        heard: mpsc::Sender<RecordedEvent>,
+        events: mpsc::Sender<RecordedEvent>,
         never_done_with: Option<u64>,
         kept: Mutex<Vec<InboundRaftMessage>>,
         refused: Option<u64>,
@@ -782,14 +787,14 @@ mod tests {
     impl RaftTransportHandler for RecordingHandler {
         fn on_message(&self, delivery: InboundRaftMessage) {
             let m = &delivery.message;
-            let _ = self.heard.send(RecordedEvent::Message(m.from, m.kind));
+            let _ = self.events.send(RecordedEvent::Message(m.from, m.kind));
             if self.never_done_with == Some(m.from) {
                 self.kept.lock().push(delivery);
             }
         }
 
         fn on_peer_lost(&self, id: u64) {
-            let _ = self.heard.send(RecordedEvent::Lost(id));
+            let _ = self.events.send(RecordedEvent::Lost(id));
         }
 
         fn on_handshake(&self, caller: &RaftPeerIdentity) -> Result<(), String> {
@@ -797,12 +802,12 @@ mod tests {
             if self.refused == Some(caller.id) {
                 return Err("its segments have another size".into());
             }
-            let _ = self.heard.send(RecordedEvent::Greeted(caller.id));
+            let _ = self.events.send(RecordedEvent::Greeted(caller.id));
             Ok(())
         }
 
         fn on_failure(&self) {
-            let _ = self.heard.send(RecordedEvent::Failed);
+            let _ = self.events.send(RecordedEvent::Failed);
         }
     }
 
@@ -818,8 +823,8 @@ mod tests {
 
     struct TestPeer {
         transport: RaftPeerTransport,
-        ears: Arc<RecordingHandler>,
-        heard: mpsc::Receiver<RecordedEvent>,
+        handler: Arc<RecordingHandler>,
+        events: mpsc::Receiver<RecordedEvent>,
         port: String,
     }
 
@@ -832,21 +837,21 @@ mod tests {
     fn member(id: u64, never_done_with: Option<u64>, refused: Option<u64>) -> TestPeer {
         let listener = StdListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().to_string();
-        let (told, heard) = mpsc::channel();
-        let ears = Arc::new(RecordingHandler {
-            heard: told,
+        let (sender, events) = mpsc::channel();
+        let handler = Arc::new(RecordingHandler {
+            events: sender,
             never_done_with,
             kept: Mutex::default(),
             refused,
         });
-        let receiver: Arc<dyn RaftTransportHandler> = Arc::<RecordingHandler>::clone(&ears);
+        let receiver: Arc<dyn RaftTransportHandler> = Arc::<RecordingHandler>::clone(&handler);
         let transport =
             RaftPeerTransport::start(identity(id), listener, receiver, TlsContext::disabled())
                 .unwrap();
         TestPeer {
             transport,
-            ears,
-            heard,
+            handler,
+            events,
             port,
         }
     }
@@ -860,7 +865,7 @@ mod tests {
         }
 
         fn next(&self) -> RecordedEvent {
-            self.heard.recv_timeout(LIMIT).expect("nothing is heard")
+            self.events.recv_timeout(LIMIT).expect("nothing is heard")
         }
 
         fn hears(&self, what: &RecordedEvent) {
@@ -909,8 +914,8 @@ mod tests {
         stream
     }
 
-    fn greet(stream: &mut StdStream, id: u64, lane: RaftChannelKind) {
-        let bytes = handshake::encode(&identity(id), lane);
+    fn greet(stream: &mut StdStream, id: u64, channel: RaftChannelKind) {
+        let bytes = handshake::encode(&identity(id), channel);
         stream.write_all(&bytes).unwrap();
     }
 
@@ -943,17 +948,17 @@ mod tests {
             member.transport.set_peers(&ports);
         }
         // Sends far more than the limits allow, until nothing more is accepted.
-        let heard = || {
-            let heard = one.ears.kept.lock().len();
+        let events = || {
+            let events = one.handler.kept.lock().len();
             (
-                heard,
+                events,
                 two.transport.peers.lock()[&1].outboxes[1].queue.lock().1,
             )
         };
         let until = Instant::now() + LIMIT;
         let piece = 1 << 20;
-        while heard().0 < ENTRY_RECEIVE_BYTES / piece - 1 || heard().1 < ENTRY_OUTBOX_BYTES / 2 {
-            assert!(Instant::now() < until, "{:?}", heard());
+        while events().0 < ENTRY_RECEIVE_BYTES / piece - 1 || events().1 < ENTRY_OUTBOX_BYTES / 2 {
+            assert!(Instant::now() < until, "{:?}", events());
             if !send(&two, &entries(2, 1, piece as u32)) {
                 std::thread::yield_now();
             }
@@ -964,11 +969,11 @@ mod tests {
         // Messages of the first member, entries too, still reach the others.
         reaches(&one, &entries(1, 3, 100), &three);
         reaches(&one, &word(1, 2), &two);
-        let kept: usize = one.ears.kept.lock().iter().map(|d| d.frames.len()).sum();
+        let kept: usize = one.handler.kept.lock().iter().map(|d| d.frames.len()).sum();
         assert!(kept <= ENTRY_RECEIVE_BYTES, "{kept}");
         // Messages arrive again once there is room.
-        while one.heard.try_recv().is_ok() {}
-        one.ears.kept.lock().clear();
+        while one.events.try_recv().is_ok() {}
+        one.handler.kept.lock().clear();
         one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Append));
     }
 
@@ -980,8 +985,8 @@ mod tests {
         loop {
             assert!(Instant::now() < until, "{wanted:?} does not come");
             send(from, m);
-            while let Ok(heard) = to.heard.recv_timeout(Duration::from_millis(10)) {
-                if heard == wanted {
+            while let Ok(events) = to.events.recv_timeout(Duration::from_millis(10)) {
+                if events == wanted {
                     return;
                 }
             }
@@ -1030,7 +1035,7 @@ mod tests {
         ends(&mut older);
         say(&mut newer, &word(2, 1));
         one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
-        assert!(one.heard.try_recv().is_err(), "nobody is lost");
+        assert!(one.events.try_recv().is_err(), "nobody is lost");
     }
 
     #[test]

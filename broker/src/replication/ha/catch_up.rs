@@ -91,8 +91,7 @@ fn is_empty(store: &MessageStore) -> bool {
 /// Result of one round of requests.
 #[derive(Debug, Default)]
 struct CatchUpPollResult {
-    /// A name server answered which slaves there are.
-    told: bool,
+    name_server_answered: bool,
     /// Number of registered slaves.
     slaves: usize,
     /// Number of slaves that answered.
@@ -114,7 +113,7 @@ fn may_serve(round: &CatchUpPollResult, lost: bool, empty: bool, sync: bool) -> 
     if round.answered > 0 {
         return true;
     }
-    match (round.told, round.slaves) {
+    match (round.name_server_answered, round.slaves) {
         // No slave is registered: either the group is new, or its slaves lost power, too, and are
         // not up yet.
         (true, 0) => empty || !(sync && lost),
@@ -176,7 +175,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
         SHORT_TIMEOUT
     };
     let mut begun = Instant::now();
-    let mut said = false;
+    let mut has_logged = false;
     let CatchUpPollResult {
         native,
         stock,
@@ -184,7 +183,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
         ..
     } = loop {
         let round = poll_slaves(node).await;
-        let mut problem = match (round.told, round.slaves) {
+        let mut problem = match (round.name_server_answered, round.slaves) {
             (false, _) => "no name server answered which slaves there are".to_owned(),
             (true, 0) => "no slave is registered".to_owned(),
             (true, n) => format!("{} of {n} slaves answer", round.answered),
@@ -246,7 +245,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
         if !patient {
             reason += "; the last messages that this synchronous master acknowledged may be on its slaves only: \
                 it does not register until a slave answers, or until you set masterCatchUpGoOn=true";
-            if !std::mem::replace(&mut said, true) {
+            if !std::mem::replace(&mut has_logged, true) {
                 tracing::error!("{reason}");
             }
         }
@@ -319,7 +318,7 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
     let Some(slaves) = registered_slaves(&node.broker, node.name_servers.clone()).await else {
         return round;
     };
-    (round.told, round.slaves) = (true, slaves.len());
+    (round.name_server_answered, round.slaves) = (true, slaves.len());
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
     let mut asked = JoinSet::new();
     for address in slaves.into_keys() {
@@ -463,8 +462,8 @@ mod tests {
 
     #[test]
     fn who_may_serve_after_a_round() {
-        let round = |told, slaves, answered| CatchUpPollResult {
-            told,
+        let round = |name_server_answered, slaves, answered| CatchUpPollResult {
+            name_server_answered,
             slaves,
             answered,
             ..CatchUpPollResult::default()

@@ -215,31 +215,32 @@ impl AssignmentTask<'_> {
     /// Copies the master's log, and connects again whenever that ends.
     async fn follow(&mut self, epoch: u64, master: &MemberAddresses) -> Option<()> {
         let (node, failover) = (self.node, self.failover);
-        let link = &node.broker.link;
-        link.set_disconnected("a new master was elected".to_owned());
+        let ha_client = &node.broker.ha_client;
+        ha_client.set_disconnected("a new master was elected".to_owned());
         let (mut retry, mut since) = (FIRST_RETRY, Instant::now());
-        let mut outage = LogThrottle::default();
+        let mut log_throttle = LogThrottle::default();
         loop {
             let (had, begun) = (node.broker.store.appended(), Instant::now());
             let ended = self.follow_once(epoch, master).await;
-            let has_worked = link.status().connected
+            let has_worked = ha_client.status().connected
                 && (node.broker.store.appended() > had || begun.elapsed() > LAST_RETRY);
             let Some(Err(error)) = ended else {
-                link.set_disconnected("the epoch has ended".to_owned());
+                ha_client.set_disconnected("the epoch has ended".to_owned());
                 return None;
             };
             let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
             let reason = error.to_string();
             if has_worked {
                 tracing::info!(epoch, reason, "the connection to the master has ended");
-                (retry, since, outage) = (FIRST_RETRY, Instant::now(), LogThrottle::default());
+                (retry, since, log_throttle) =
+                    (FIRST_RETRY, Instant::now(), LogThrottle::default());
             } else if since.elapsed() > QUIET_OUTAGE
-                && outage.record_failure(std::time::Instant::now(), &reason)
+                && log_throttle.record_failure(std::time::Instant::now(), &reason)
             {
                 let master = &master.for_brokers;
                 tracing::warn!(epoch, master, reason, "not following the master");
             }
-            link.set_disconnected(reason);
+            ha_client.set_disconnected(reason);
             failover.member().master_disconnected(epoch, is_refused);
             if retry < LAST_RETRY {
                 // The controller may know more, or wait for this report.
@@ -274,8 +275,8 @@ impl AssignmentTask<'_> {
             });
             slave::record_connection(node, &master.replication, true);
             broker
-                .link
-                .update(|link| link.master_end = Some(info.written));
+                .ha_client
+                .update(|ha_client| ha_client.master_end = Some(info.written));
             tokio::select! {
                 ended = slave::copy(node, &mut stream, start, None) => ended,
                 () = slave::watch_end(node, Some(address), true) => Ok(()),
@@ -312,7 +313,9 @@ impl AssignmentTask<'_> {
             kept = min;
         }
         if kept < end {
-            broker.link.update(|link| link.cut += end - kept);
+            broker
+                .ha_client
+                .update(|ha_client| ha_client.cut += end - kept);
             self.with_store(move |store| store.truncate_to(kept))
                 .await?;
         }
@@ -324,7 +327,9 @@ impl AssignmentTask<'_> {
         if !failover.member().adopt(info.epochs.clone()) {
             return Err("the epoch has ended".to_owned());
         }
-        broker.link.update(|link| link.refused = Some(false));
+        broker
+            .ha_client
+            .update(|ha_client| ha_client.refused = Some(false));
         failover.save().await
     }
 }

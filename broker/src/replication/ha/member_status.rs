@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 pub(crate) fn member_status(broker: &BrokerState) -> Option<MemberStatus> {
     let election = broker.election.get()?;
     let controller_error = election.controller_error(broker.node.clock.monotonic());
-    let (role, link) = (broker.node.role.role(), broker.link.status());
+    let (role, ha_client) = (broker.node.role.role(), broker.ha_client.status());
     let member = election.member();
     let report = member.last_report().clone();
     let has_controller = controller_error.is_none();
@@ -20,7 +20,7 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<MemberStatus> {
         ReplicaRole::Undecided => false,
     };
     let problem = (!is_settled).then(|| {
-        let of_link = link
+        let of_link = ha_client
             .problem
             .map(|why| format!("not following the master: {why}"));
         (controller_error.or_else(|| member.problem().map(str::to_owned)))

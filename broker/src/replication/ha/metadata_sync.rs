@@ -150,7 +150,7 @@ impl SlaveSynchronizer {
                         () = self.follow(&master) => {}
                         () = elsewhere => roles.mark_changed(),
                     }
-                    broker.copies.set_master_connection(None);
+                    broker.metadata_sync.set_master_connection(None);
                     self.client.disconnect(&self.master);
                     self.seen = None;
                     self.delays = None;
@@ -165,14 +165,14 @@ impl SlaveSynchronizer {
 
     /// Copies in rounds from one master until the caller ends it. `told` is the master's address
     /// according to the name servers.
-    async fn follow(&mut self, told: &str) {
+    async fn follow(&mut self, reported: &str) {
         let mut round: u32 = 0;
         let mut failed: u32 = 0;
-        let mut outage = LogThrottle::default();
+        let mut log_throttle = LogThrottle::default();
         loop {
             let begun = Instant::now();
             if round == 0 {
-                self.master = peer::main_address(&self.client, &self.broker, told).await;
+                self.master = peer::main_address(&self.client, &self.broker, reported).await;
             }
             let master = self.master.clone();
             match self
@@ -180,14 +180,14 @@ impl SlaveSynchronizer {
                 .await
             {
                 Ok(()) => {
-                    if let Some(after) = outage.record_success(std::time::Instant::now()) {
+                    if let Some(after) = log_throttle.record_success(std::time::Instant::now()) {
                         tracing::info!(master, ?after, "the master answers again");
                     }
                     failed = 0;
                     round = round.wrapping_add(1);
                 }
                 Err(error) => {
-                    if outage.record_failure(std::time::Instant::now(), &error) {
+                    if log_throttle.record_failure(std::time::Instant::now(), &error) {
                         tracing::warn!(
                             "cannot copy topics, groups and offsets from the master {master}: {error}. This slave tries again every second. Check that it can reach this address, which the master registered (brokerIP1)"
                         );
@@ -208,7 +208,7 @@ impl SlaveSynchronizer {
     }
 
     fn lost(&mut self) {
-        self.broker.copies.set_master_connection(None);
+        self.broker.metadata_sync.set_master_connection(None);
         self.seen = None;
         self.delays = None;
         self.absent.clear();
@@ -221,7 +221,7 @@ impl SlaveSynchronizer {
         loop {
             tokio::select! {
                 () = tokio::time::sleep_until(until) => return,
-                () = broker.copies.wanted.notified() => {}
+                () = broker.metadata_sync.wanted.notified() => {}
             }
             tokio::time::sleep(UNKNOWN_TOPICS_INTERVAL).await;
             if self.has_unknown() && self.unknown_topics(master).await.is_err() {
@@ -235,14 +235,14 @@ impl SlaveSynchronizer {
     /// either. Returns whether any are left.
     fn has_unknown(&self) -> bool {
         let table = self.broker.metadata.topics.table();
-        let mut unknown = self.broker.copies.unknown.lock();
+        let mut unknown = self.broker.metadata_sync.unknown.lock();
         unknown.retain(|topic| table.get(topic).is_none() && !self.absent.contains(topic));
         !unknown.is_empty()
     }
 
     async fn unknown_topics(&mut self, master: &str) -> Result<(), String> {
         // Topics that become unknown while the response is on its way need another request.
-        let unknown = std::mem::take(&mut *self.broker.copies.unknown.lock());
+        let unknown = std::mem::take(&mut *self.broker.metadata_sync.unknown.lock());
         let log = Arc::clone(&self.broker.state_log);
         log.tick();
         if log.is_attached() {
@@ -276,10 +276,10 @@ impl SlaveSynchronizer {
         }
         let holds = broker.store.written() > broker.store.min_phy_offset();
         let until = Instant::now() + COMPARISON_TIMEOUT;
-        while holds && broker.link.status().refused.is_none() && Instant::now() < until {
+        while holds && broker.ha_client.status().refused.is_none() && Instant::now() < until {
             tokio::time::sleep(COMPARISON_PAUSE).await;
         }
-        match broker.link.status().refused {
+        match broker.ha_client.status().refused {
             Some(true) => Err(format!(
                 "the log of {master} has nothing in common with this slave's log"
             )),
@@ -290,7 +290,7 @@ impl SlaveSynchronizer {
     async fn round(&mut self, master: &str, tables: bool) -> Result<(), String> {
         let state_log_end = self.broker.state_log.end_offset();
         let info = self.may_copy(master).await?;
-        if tables && !self.broker.metadata.agreement.is_shared() {
+        if tables && !self.broker.metadata.committer.is_shared() {
             self.absent.clear();
             self.users(master).await?;
         }
@@ -306,8 +306,8 @@ impl SlaveSynchronizer {
             broker.half_messages.forget_escaped();
         }
         let connection = self.client.connection(master).await;
-        broker.copies.set_master_connection(connection.ok());
-        broker.copies.record_sync(broker.node.clock.now_ms());
+        broker.metadata_sync.set_master_connection(connection.ok());
+        broker.metadata_sync.record_sync(broker.node.clock.now_ms());
         Ok(())
     }
 
@@ -403,7 +403,7 @@ impl SlaveSynchronizer {
     ) -> Result<(), String> {
         let broker = Arc::clone(&self.broker);
         let (mut topics, mut groups) = (None, None);
-        if tables && !broker.metadata.agreement.is_shared() {
+        if tables && !broker.metadata.committer.is_shared() {
             topics = self.fetch_topics(master).await?;
             groups = self.fetch_groups(master).await?;
         }
@@ -438,20 +438,20 @@ impl SlaveSynchronizer {
 
     /// The offsets are used only when the log of this slave contains the delivered messages.
     /// Otherwise these would be lost together with the master.
-    fn copy_delays(&mut self, told: Option<(u64, DelayOffsetSerializeWrapper)>) {
+    fn copy_delays(&mut self, remote: Option<(u64, DelayOffsetSerializeWrapper)>) {
         let confirmed = self.broker.store.confirm_offset();
         let holds = |delays: &(u64, _)| delays.0 <= confirmed;
         if let Some((_, body)) = self.delays.take_if(|delays| holds(delays)) {
             self.broker.schedule.sync_from_master(body);
         }
-        match told {
-            Some(told) if holds(&told) => {
+        match remote {
+            Some(remote) if holds(&remote) => {
                 self.delays = None;
-                self.broker.schedule.sync_from_master(told.1);
+                self.broker.schedule.sync_from_master(remote.1);
             }
             // Under load this log is always slightly behind, so an older response is kept until it
             // can be used.
-            told => self.delays = self.delays.take().or(told),
+            remote => self.delays = self.delays.take().or(remote),
         }
     }
 }
@@ -609,7 +609,10 @@ pub(crate) async fn recover_offsets(
     }
     if !tables.is_empty() {
         merge_offsets(broker, tables);
-        broker.metadata.offsets.persist(&broker.metadata.saver);
+        broker
+            .metadata
+            .offsets
+            .persist(&broker.metadata.config_writer);
     }
 }
 
@@ -663,13 +666,16 @@ pub(crate) async fn merge_slave_progress(
                 continue;
             };
             for queue in queues.keys() {
-                let told = offsets
+                let remote = offsets
                     .offset_table
                     .get(&key)
                     .and_then(|all| all.get(queue));
                 let own = broker.metadata.offsets.query(group, topic, *queue);
-                if let Some(told) = told.filter(|told| own.is_none_or(|own| own < **told)) {
-                    broker.metadata.offsets.commit(group, topic, *queue, *told);
+                if let Some(remote) = remote.filter(|remote| own.is_none_or(|own| own < **remote)) {
+                    broker
+                        .metadata
+                        .offsets
+                        .commit(group, topic, *queue, *remote);
                 }
             }
         }
@@ -725,9 +731,12 @@ pub(super) async fn recover_metadata(
     if let Some(modes) = modes.filter(|_| whole && !broker.state_log.is_attached()) {
         broker.metadata.request_modes.sync_from_master(modes);
     }
-    broker.metadata.offsets.persist(&broker.metadata.saver);
+    broker
+        .metadata
+        .offsets
+        .persist(&broker.metadata.config_writer);
     let saving = Arc::clone(broker);
-    let saved = tokio::task::spawn_blocking(move || saving.metadata.saver.flush()).await;
+    let saved = tokio::task::spawn_blocking(move || saving.metadata.config_writer.flush()).await;
     match saved {
         Ok(true) => Ok(()),
         _ => Err("its tables could not be saved".to_owned()),

@@ -58,13 +58,13 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
 }
 
 fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
-    let link = broker.link.status();
+    let ha_client = broker.ha_client.status();
     page.flag(
         "rocketmq_ha_connected",
         "1 while the slave follows its master",
-        link.connected,
+        ha_client.connected,
     );
-    let lag = broker.link.lag(broker.store.written());
+    let lag = broker.ha_client.lag(broker.store.written());
     page.gauges(
         "rocketmq_ha_lag_bytes",
         "bytes of the master's log that this slave does not have yet",
@@ -76,17 +76,17 @@ fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
         (
             "rocketmq_ha_received_bytes",
             "bytes of the log received from the master",
-            link.received,
+            ha_client.received,
         ),
         (
             "rocketmq_ha_connects",
             "number of replication connections that the slave has opened",
-            link.connects,
+            ha_client.connects,
         ),
         (
             "rocketmq_ha_cut_bytes",
             "bytes cut off this log because the master did not have them",
-            link.cut,
+            ha_client.cut,
         ),
     ] {
         page.counter(name, help, figure);

@@ -148,7 +148,7 @@ pub fn ready(broker: &BrokerState) -> Result<(), String> {
     if broker.node.role.current().role == ReplicaRole::Slave {
         let limit = broker.node.config().ha_ready_max_lag_bytes;
         let limit = u64::try_from(limit).unwrap_or(0);
-        return broker.link.ready(broker.store.written(), limit);
+        return broker.ha_client.ready(broker.store.written(), limit);
     }
     broker.node.catch_up_reason().map_or(Ok(()), Err)
 }
@@ -168,15 +168,15 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let end = broker.store.confirm_offset();
     let is_slave = broker.node.role.role() == ReplicaRole::Slave;
     if is_slave || broker.election.get().is_some() && !broker.node.is_master() {
-        let link = broker.link.status();
+        let ha_client = broker.ha_client.status();
         return HARuntimeInfo {
             ha_client_runtime_info: HAClientRuntimeInfo {
-                last_read_timestamp: link.last_read_ms,
-                last_write_timestamp: link.last_write_ms,
-                master_addr: link.master,
+                last_read_timestamp: ha_client.last_read_ms,
+                last_write_timestamp: ha_client.last_write_ms,
+                master_addr: ha_client.master,
                 master_flush_offset: 0,
                 max_offset: long(end),
-                transferred_byte_in_second: long(link.per_second),
+                transferred_byte_in_second: long(ha_client.per_second),
             },
             master: false,
             ..HARuntimeInfo::default()

@@ -158,7 +158,7 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
     let own = &broker.node.settings.raw;
     let same_group =
         master.broker_name == own.broker_name && master.cluster_name == own.broker_cluster_name;
-    if same_group && broker.election.get().is_none() && !broker.link.status().connected {
+    if same_group && broker.election.get().is_none() && !broker.ha_client.status().connected {
         broker.node.role.update(|now| {
             if now.role == ReplicaRole::Slave {
                 now.master = MasterAddress {
@@ -366,27 +366,31 @@ async fn ask(
 pub(crate) async fn main_address(
     client: &RemotingClient,
     broker: &BrokerState,
-    told: &str,
+    reported: &str,
 ) -> String {
     let own = &broker.node.settings.raw;
     let replication = match own.ha_master_address.as_str() {
         "" => broker.node.role.current().master.ha_address.clone(),
         configured => Some(configured.to_owned()),
     };
-    let inner = replication.and_then(|replication| at_host_of(&replication, told));
-    let Some(inner) = inner.filter(|inner| inner != told) else {
-        return told.to_owned();
+    let inner = replication.and_then(|replication| at_host_of(&replication, reported));
+    let Some(inner) = inner.filter(|inner| inner != reported) else {
+        return reported.to_owned();
     };
     // Behind a gateway, another broker may have this port.
     let is_master = match fetch_peer_info(client, &inner).await {
-        Ok(Some(info)) => info.address == told,
+        Ok(Some(info)) => info.address == reported,
         Ok(None) => {
             let name = fetch_upstream_config(client, &inner, "brokerName").await;
             name.is_ok_and(|name| name.as_ref() == Some(&own.broker_name))
         }
         Err(_) => false,
     };
-    if is_master { inner } else { told.to_owned() }
+    if is_master {
+        inner
+    } else {
+        reported.to_owned()
+    }
 }
 
 /// The port of one address with the host of another.

@@ -35,7 +35,10 @@ impl HaSteps {
     /// On a slave: makes its log a beginning of the master's.
     pub(crate) async fn align(&self) -> Result<(), String> {
         slave::align(&self.0, PEER, &self.peer_info().await).await?;
-        self.0.broker.link.update(|link| link.refused = Some(false));
+        self.0
+            .broker
+            .ha_client
+            .update(|ha_client| ha_client.refused = Some(false));
         Ok(())
     }
 

@@ -75,12 +75,12 @@ pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let mut role = broker.node.role.subscribe();
     let (mut retry, mut waited) = (FIRST_RETRY, false);
-    let mut outage = LogThrottle::default();
+    let mut log_throttle = LogThrottle::default();
     loop {
         let target = MasterEndpoints::of(node, &role.borrow_and_update());
         let Some(target) = target else {
             broker
-                .link
+                .ha_client
                 .set_disconnected("no name server knows the address of the master".to_owned());
             if role.changed().await.is_err() {
                 return;
@@ -114,7 +114,7 @@ pub(super) async fn run(node: &HaContext) {
         };
         let Some(ended) = ended else {
             broker
-                .link
+                .ha_client
                 .set_disconnected("the master has another address now".to_owned());
             continue;
         };
@@ -122,18 +122,18 @@ pub(super) async fn run(node: &HaContext) {
             Ok(()) => "the master closed the connection".to_owned(),
             Err(reason) => reason,
         };
-        if outage.record_failure(std::time::Instant::now(), &reason) {
+        if log_throttle.record_failure(std::time::Instant::now(), &reason) {
             tracing::warn!(
                 master = target.replication.as_deref().or(target.main.as_deref()),
                 reason,
                 "not following the master"
             );
         }
-        broker.link.set_disconnected(reason);
+        broker.ha_client.set_disconnected(reason);
         // If the connection worked or lasted long, the master is up: the next attempt comes soon.
         if broker.store.appended() > had || begun.elapsed() > LAST_RETRY {
             retry = FIRST_RETRY;
-            outage = LogThrottle::default();
+            log_throttle = LogThrottle::default();
         }
         waited = false;
         let _ = timeout(retry, role.changed()).await;
@@ -148,7 +148,7 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
     let mut address = target.replication.clone();
     let mut native = false;
     let main = match &target.main {
-        Some(told) => Some(peer::main_address(&node.client, &node.broker, told).await),
+        Some(reported) => Some(peer::main_address(&node.client, &node.broker, reported).await),
         None => guess_main(node, target).await,
     };
     if let Some(main) = &main {
@@ -168,8 +168,8 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
                 // This also applies if the end is lower than before: the master lost the end of its
                 // log, or it is another broker.
                 node.broker
-                    .link
-                    .update(|link| link.master_end = Some(info.written));
+                    .ha_client
+                    .update(|ha_client| ha_client.master_end = Some(info.written));
                 address.get_or_insert(info.ha_address);
             }
             None => {
@@ -186,7 +186,9 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
             }
         }
     }
-    node.broker.link.update(|link| link.refused = Some(false));
+    node.broker
+        .ha_client
+        .update(|ha_client| ha_client.refused = Some(false));
     let Some(address) = address else {
         return Err("no name server knows the replication address of the master".to_owned());
     };
@@ -209,12 +211,12 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
 
 /// Notes that the stream from this address begins.
 pub(super) fn record_connection(node: &HaContext, address: &str, native: bool) {
-    node.broker.link.update(|link| {
-        link.master = Some(address.to_owned());
-        link.native = native;
-        link.connects += 1;
-        link.connected = true;
-        link.problem = None;
+    node.broker.ha_client.update(|ha_client| {
+        ha_client.master = Some(address.to_owned());
+        ha_client.native = native;
+        ha_client.connects += 1;
+        ha_client.connected = true;
+        ha_client.problem = None;
     });
     let from = node.broker.store.appended();
     tracing::info!(master = address, native, from, "following the master");
@@ -342,7 +344,9 @@ pub(super) async fn align(
         return begin_at(store, info.min).await;
     }
     if info.is_empty() {
-        node.broker.link.update(|link| link.refused = Some(true));
+        node.broker
+            .ha_client
+            .update(|ha_client| ha_client.refused = Some(true));
         return Err(format!(
             "the log of {address} is empty, but this slave has {} bytes. It keeps them; empty this slave's directory if the master's log is the right one",
             end - min
@@ -362,7 +366,9 @@ pub(super) async fn align(
         CommitLogComparison::Until(common) => common,
         // Only a part of one message is here, from a stream that broke. It need not be kept.
         CommitLogComparison::Nothing if info.min < end && store.confirm_offset() > min => {
-            node.broker.link.update(|link| link.refused = Some(true));
+            node.broker
+                .ha_client
+                .update(|ha_client| ha_client.refused = Some(true));
             return Err(format!(
                 "the log here ({min} to {end}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin behind the end of this one. This slave keeps its log; empty its directory if the master's log is the right one",
                 info.min, info.written
@@ -408,7 +414,9 @@ async fn cut_log(node: &HaContext, at: u64) -> Result<(), String> {
     }
     let store = Arc::clone(&node.broker.store);
     let bytes = store.written() - at;
-    node.broker.link.update(|link| link.cut += bytes);
+    node.broker
+        .ha_client
+        .update(|ha_client| ha_client.cut += bytes);
     blocking(move || store.truncate_to(at))
         .await?
         .map_err(|error| error.to_string())
@@ -445,7 +453,7 @@ pub(super) async fn watch_end(node: &HaContext, main: Option<&str>, native: bool
                 .map(|(_, end)| end)
         };
         if let Some(end) = end {
-            node.broker.link.observe_master_end(end);
+            node.broker.ha_client.observe_master_end(end);
         }
         tokio::time::sleep(MASTER_END_POLL_INTERVAL).await;
     }
@@ -546,7 +554,9 @@ pub(super) async fn copy(
             reported = end;
             wrote_at = Instant::now();
             let now_ms = broker.node.clock.now_ms();
-            broker.link.update(|link| link.last_write_ms = now_ms);
+            broker
+                .ha_client
+                .update(|ha_client| ha_client.last_write_ms = now_ms);
         }
         // This fills the queues, for which the master need not wait.
         if let (Some((failover, epoch)), Some(confirm)) = (member, copier.confirm.take()) {
@@ -584,7 +594,7 @@ impl<'a> HaStreamAppender<'a> {
     /// Handles the bytes of one read. Returns how many bytes of the log were among them.
     async fn take(&mut self, mut input: &[u8]) -> Result<u64, String> {
         let store = &self.node.broker.store;
-        let link = &self.node.broker.link;
+        let ha_client = &self.node.broker.ha_client;
         let mut bytes_of_log = 0;
         while let Some(piece) = self.chunks.next(&mut input).map_err(|e| e.to_string())? {
             match piece {
@@ -595,7 +605,7 @@ impl<'a> HaStreamAppender<'a> {
                     if end != 0 && position != end {
                         return Err(mismatch(position, end));
                     }
-                    link.observe_master_end(position);
+                    ha_client.observe_master_end(position);
                 }
                 HaStreamEvent::Begin { position, size } => {
                     let end = store.appended();
@@ -606,7 +616,7 @@ impl<'a> HaStreamAppender<'a> {
                     } else if position != end {
                         return Err(mismatch(position, end));
                     }
-                    link.observe_master_end(position + u64::from(size));
+                    ha_client.observe_master_end(position + u64::from(size));
                 }
                 HaStreamEvent::Data {
                     position, bytes, ..
@@ -702,11 +712,11 @@ impl HaThroughputMeter {
         let per_second = self.recent.iter().map(|(_, bytes)| bytes).sum();
         let heard = std::mem::take(&mut self.heard);
         let now_ms = node.broker.node.clock.now_ms();
-        node.broker.link.update(|link| {
-            link.received += bytes;
-            link.per_second = per_second;
+        node.broker.ha_client.update(|ha_client| {
+            ha_client.received += bytes;
+            ha_client.per_second = per_second;
             if heard {
-                link.last_read_ms = now_ms;
+                ha_client.last_read_ms = now_ms;
             }
         });
     }

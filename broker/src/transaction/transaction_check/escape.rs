@@ -134,7 +134,7 @@ impl TransactionCheckService {
         let committed = metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
         if committed.is_none_or(|committed| committed < next) {
             metadata.offsets.commit(GROUP, TRANS_HALF_TOPIC, 0, next);
-            metadata.offsets.persist(&metadata.saver);
+            metadata.offsets.persist(&metadata.config_writer);
         }
     }
 }

@@ -53,9 +53,9 @@ impl TransactionCheckService {
             }
         }
         open.extend(halves);
-        let era = self.state.acks.epoch();
+        let epoch = self.state.acks.epoch();
         let moved = open.iter().try_for_each(|at| self.move_to_half_queue(*at));
-        let is_written = self.state.wait_written(store.appended(), era);
+        let is_written = self.state.wait_written(store.appended(), epoch);
         if let Err(error) = moved {
             tracing::debug!(%error, "open transactions of RocksDB are taken over later");
         } else if is_written {

@@ -548,7 +548,10 @@ async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
         async move { client.call(code::PULL_MESSAGE, &fields).await }
     };
     let waiting = [tokio::spawn(poll()), tokio::spawn(poll())];
-    eventually("two wait", async || rig.broker.state.held.len() == 2).await;
+    eventually("two wait", async || {
+        rig.broker.state.suspended_polls.len() == 2
+    })
+    .await;
     assert_eq!(poll().await.code, response_code::PULL_NOT_FOUND);
     assert_eq!(
         send(&rig.admin, "second").await.code,

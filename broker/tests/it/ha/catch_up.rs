@@ -73,7 +73,7 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
     .await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
-    assert_eq!(slave.state.link.status().cut, 0);
+    assert_eq!(slave.state.ha_client.status().cut, 0);
     slave.shutdown().await;
     master.shutdown().await;
 }
@@ -151,7 +151,7 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
     let slave = start_broker(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
     eventually("the slave follows", async || {
-        slave.state.link.status().connected
+        slave.state.ha_client.status().connected
     })
     .await;
     slave
@@ -164,7 +164,7 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
         level(&master, &slave) && master.state.store.written() > 0
     })
     .await;
-    let link = slave.state.link.status();
+    let link = slave.state.ha_client.status();
     assert_eq!((link.connected, link.connects), (true, 1));
     // If the master has another address, the slave must leave the old one.
     slave
@@ -173,7 +173,7 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
         .role
         .update(|role| role.master.ha_address = Some("127.0.0.1:1".to_owned()));
     eventually("the stream is left", async || {
-        !slave.state.link.status().connected
+        !slave.state.ha_client.status().connected
     })
     .await;
     slave.shutdown().await;

@@ -43,7 +43,7 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
             client.sent(&body, SUCCESS).await;
         }
         eventually("the slave has everything", async || {
-            level(&master, &slave) && slave.state.link.status().connected
+            level(&master, &slave) && slave.state.ha_client.status().connected
         })
         .await;
         slave.shutdown().await;
@@ -60,7 +60,7 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
     let slave = start_broker(slave_config).await;
     points_at(&slave, &master);
     eventually("the slave follows", async || {
-        slave.state.link.status().connected
+        slave.state.ha_client.status().connected
     })
     .await;
     TestClient::of(&master)
@@ -69,7 +69,7 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
     eventually("the slave has everything", async || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
-    let cut = slave.state.link.status().cut;
+    let cut = slave.state.ha_client.status().cut;
     slave.shutdown().await;
     master.shutdown().await;
     cut
@@ -119,15 +119,19 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
         };
         eventually("it says why", async || refuses()).await;
         TestClient::of(&master).sent("more", SUCCESS).await;
-        let tries = slave.state.link.status().breaks;
+        let tries = slave.state.ha_client.status().breaks;
         eventually("it tries again", async || {
-            slave.state.link.status().breaks > tries + 1
+            slave.state.ha_client.status().breaks > tries + 1
         })
         .await;
         assert!(refuses());
         assert_eq!(slave.state.store.min_phy_offset(), begin);
         assert_eq!(slave.state.store.written(), end);
-        assert_eq!(slave.state.copies.last_sync_ms(), 0, "it copied the tables");
+        assert_eq!(
+            slave.state.metadata_sync.last_sync_ms(),
+            0,
+            "it copied the tables"
+        );
         slave.shutdown().await;
         master.shutdown().await;
     }

@@ -25,7 +25,7 @@ async fn pair(dir: &Path, change: impl Fn(&mut BrokerConfig)) -> (Arc<Broker>, A
     let (a, b) = (start_broker(a).await, start_broker(b).await);
     points_at(&b, &a);
     eventually("the slave copied", async || {
-        b.state.copies.is_master_reachable()
+        b.state.metadata_sync.is_master_reachable()
     })
     .await;
     (a, b)
@@ -277,7 +277,10 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
         assert_eq!(nothing.ext("nextBeginOffset"), Some(&*offset.to_string()));
     }
     a.shutdown().await;
-    eventually("gone", async || !b.state.copies.is_master_reachable()).await;
+    eventually("gone", async || {
+        !b.state.metadata_sync.is_master_reachable()
+    })
+    .await;
     for offset in [1, 50] {
         let nothing = at.call(pull(offset)).await;
         assert_eq!(nothing.code, response_code::PULL_NOT_FOUND);
@@ -364,7 +367,9 @@ async fn brokers_of_a_group_talk_where_clients_cannot() {
     let b = start_broker(behind_a_gateway(slave(dir.path(), 1))).await;
     assert!(a.state.node.address().starts_with("192.0.2.10:"));
     eventually("copies and follows", async || {
-        b.state.copies.is_master_reachable() && b.state.copies.last_sync_ms() > 0 && has_slave(&a)
+        b.state.metadata_sync.is_master_reachable()
+            && b.state.metadata_sync.last_sync_ms() > 0
+            && has_slave(&a)
     })
     .await;
     TestClient::of(&a).sent("x", response_code::SUCCESS).await;
@@ -405,7 +410,7 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
         })
         .await;
         eventually("copies and follows", async || {
-            b.state.copies.is_master_reachable() && has_slave(&a)
+            b.state.metadata_sync.is_master_reachable() && has_slave(&a)
         })
         .await;
         TestClient::of(&a)

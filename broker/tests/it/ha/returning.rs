@@ -50,7 +50,7 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
     points_at(&slave, &master);
     eventually("the slave follows", async || {
         has_slave(&master)
-            && slave.state.link.status().connected
+            && slave.state.ha_client.status().connected
             && slave.state.node.registrar.state().registered() == 1
     })
     .await;
@@ -96,7 +96,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     eventually("the slave has it", async || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
-    assert_eq!(slave.state.link.status().cut, 0);
+    assert_eq!(slave.state.ha_client.status().cut, 0);
     slave.shutdown().await;
     master.shutdown().await;
     names.shutdown().await;
@@ -138,9 +138,9 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     assert_eq!(master.state.store.written(), end);
     assert!(has_tables(&master), "the tables did not come back");
     points_at(&slave, &master);
-    let copied = slave.state.copies.last_sync_ms();
+    let copied = slave.state.metadata_sync.last_sync_ms();
     eventually("another round", async || {
-        slave.state.copies.last_sync_ms() > copied + 100
+        slave.state.metadata_sync.last_sync_ms() > copied + 100
     })
     .await;
     assert!(has_tables(&slave) && has_tables(&master));
@@ -278,7 +278,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     .await;
     master.shutdown().await;
     eventually("the slave knows", async || {
-        !slave.state.copies.is_master_reachable()
+        !slave.state.metadata_sync.is_master_reachable()
     })
     .await;
 
@@ -298,7 +298,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     );
     points_at(&slave, &master);
     eventually("the slave copies again", async || {
-        slave.state.copies.is_master_reachable()
+        slave.state.metadata_sync.is_master_reachable()
     })
     .await;
     assert!(
@@ -346,7 +346,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
         .role
         .update(|role| role.master = Default::default());
     eventually("out of reach", async || {
-        !slave.state.copies.is_master_reachable()
+        !slave.state.metadata_sync.is_master_reachable()
     })
     .await;
     commits(&slave, 50);

@@ -271,7 +271,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     assert_eq!(connection.slave_ack_offset, end);
     assert_eq!(connection.transfer_from_where, end);
     eventually("the link told what came", async || {
-        let link = slave.state.link.status();
+        let link = slave.state.ha_client.status();
         link.received > 0 && link.last_write_ms > 0 && level(&master, &slave)
     })
     .await;

@@ -320,14 +320,14 @@ impl ConsumerOffsetManager {
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
                 let key = key_of(topic, group);
-                let told = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
+                let remote = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
                 let before = seen.map(|seen| seen.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
                 // Only the log says when a reset ends.
                 offsets.reset.clear();
                 let GroupTopicOffsets { committed, own, .. } = &mut *offsets;
                 let open = own.len();
-                let merged = merge::offsets(committed, own, before, told);
+                let merged = merge::offsets(committed, own, before, remote);
                 if merged != *committed || own.len() != open {
                     *committed = merged;
                     changed = true;
@@ -846,12 +846,12 @@ impl ConsumerOffsetManager {
     }
 
     /// Gives the table to the saver if it has changed since the last time.
-    pub fn persist(&self, saver: &ConfigFileWriter) {
+    pub fn persist(&self, config_writer: &ConfigFileWriter) {
         let _persisting = self.persisting.lock();
         if self.dirty.swap(false, Ordering::Relaxed) {
             let (text, _) = self.encode_part("", usize::MAX, true);
             self.file_bytes.store(text.len(), Ordering::Relaxed);
-            saver.save(self.path.clone(), config_file::with_checksum(&text));
+            config_writer.save(self.path.clone(), config_file::with_checksum(&text));
         }
     }
 
@@ -959,9 +959,9 @@ mod tests {
             manager.groups_of_topic("T"),
             BTreeSet::from(["G".to_owned(), "H".to_owned()])
         );
-        let saver = ConfigFileWriter::start().unwrap();
-        manager.persist(&saver);
-        assert!(saver.flush());
+        let config_writer = ConfigFileWriter::start().unwrap();
+        manager.persist(&config_writer);
+        assert!(config_writer.flush());
         let again = ConsumerOffsetManager::load(
             directory.path().join("config/consumerOffset.json"),
             Arc::new(SystemClock),

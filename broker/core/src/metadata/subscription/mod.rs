@@ -38,10 +38,10 @@ const MAX_AUTO_CREATED_GROUPS: usize = 100_000;
 
 pub struct SubscriptionGroupManager {
     path: PathBuf,
-    saver: Arc<ConfigFileWriter>,
+    config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     inner: Arc<RwLock<SubscriptionGroupTables>>,
-    agreement: Arc<dyn MetadataCommitter>,
+    committer: Arc<dyn MetadataCommitter>,
     /// Whether groups that begin with `%LMQ%` exist without a row (`enableLmq`).
     serves_light_queues: bool,
 }
@@ -57,11 +57,11 @@ struct SubscriptionGroupTables {
 impl SubscriptionGroupManager {
     pub fn load(
         path: PathBuf,
-        saver: Arc<ConfigFileWriter>,
+        config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        agreement: Arc<dyn MetadataCommitter>,
+        committer: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<SubscriptionGroupWrapper> = if agreement.starts_empty() {
+        let stored: Option<SubscriptionGroupWrapper> = if committer.starts_empty() {
             None
         } else {
             config_file::read(&path)?
@@ -70,10 +70,10 @@ impl SubscriptionGroupManager {
         tables.add_system_groups();
         Ok(Self {
             path,
-            saver,
+            config_writer,
             clock,
             inner: Arc::new(RwLock::new(tables)),
-            agreement,
+            committer,
             serves_light_queues: false,
         })
     }
@@ -118,7 +118,7 @@ impl SubscriptionGroupManager {
         }
         let config = Arc::new(SubscriptionGroupConfig::new(group));
         let change = MetadataChangeBatch::of_groups([inner.row(&config)]);
-        if let Err(error) = self.agreement.propose(change) {
+        if let Err(error) = self.committer.propose(change) {
             tracing::debug!(group, %error, "the consumer group is not created here");
             return Some(config);
         }
@@ -136,7 +136,7 @@ impl SubscriptionGroupManager {
         let configs: Vec<SubscriptionGroupConfig> = configs.into_iter().collect();
         let mut inner = self.inner.write();
         let rows = configs.iter().map(|config| inner.row(config));
-        self.agreement
+        self.committer
             .propose(MetadataChangeBatch::of_groups(rows))?;
         for config in configs {
             tracing::info!(
@@ -244,7 +244,7 @@ impl SubscriptionGroupManager {
     /// member of a dledger group also deletes the consumer offsets.
     pub fn delete(&self, group: &str, offsets: bool) -> Result<bool, MetadataCommitError> {
         let mut inner = self.inner.write();
-        self.agreement.propose(MetadataChangeBatch {
+        self.committer.propose(MetadataChangeBatch {
             deleted_groups: vec![DeletedSubscriptionGroup {
                 name: group.to_owned(),
                 offsets,
@@ -301,7 +301,7 @@ impl SubscriptionGroupManager {
         } else {
             row.forbidden.insert(topic.to_owned(), changed);
         }
-        self.agreement
+        self.committer
             .propose(MetadataChangeBatch::of_groups([row.clone()]))?;
         tracing::info!(
             group = config.group_name,
@@ -335,13 +335,13 @@ impl SubscriptionGroupManager {
     }
 
     fn save(&self) {
-        if self.agreement.is_shared() {
+        if self.committer.is_shared() {
             return;
         }
         // Encoding a large table takes long, and many groups may be created at once. So it is done
         // later and without the lock.
         let inner = Arc::clone(&self.inner);
-        self.saver.save_later(self.path.clone(), move || {
+        self.config_writer.save_later(self.path.clone(), move || {
             let tables = inner.read().clone();
             let text = serde_json::to_string_pretty(&tables.wrapper());
             config_file::with_checksum(&text.unwrap_or_default())
@@ -451,12 +451,12 @@ mod tests {
     use crate::metadata::committer::LocalMetadataCommitter;
 
     fn manager(directory: &std::path::Path) -> SubscriptionGroupManager {
-        let saver = Arc::new(ConfigFileWriter::start().unwrap());
+        let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
         SubscriptionGroupManager::load(
             directory.join("subscriptionGroup.json"),
-            Arc::clone(&saver),
+            Arc::clone(&config_writer),
             Arc::new(store::SystemClock),
-            Arc::new(LocalMetadataCommitter::new(saver)),
+            Arc::new(LocalMetadataCommitter::new(config_writer)),
         )
         .unwrap()
     }
@@ -481,7 +481,7 @@ mod tests {
         assert!(first.find_or_create("bad group", true).is_none());
         assert_eq!(first.find_or_create("G", true).unwrap().retry_max_times, 16);
         assert_eq!(first.delete("CID_RMQ_SYS_x", false), Ok(true));
-        assert!(first.saver.flush());
+        assert!(first.config_writer.flush());
         let second = manager(directory.path());
         assert!(second.find("G").is_some());
         assert!(second.find("CID_RMQ_SYS_x").is_none());

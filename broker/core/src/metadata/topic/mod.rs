@@ -309,10 +309,10 @@ pub struct TopicConfigManager {
     path: PathBuf,
     /// Whether there are or were static topics, so that their file must be kept up to date.
     saves_mappings: AtomicBool,
-    saver: Arc<ConfigFileWriter>,
+    config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     registrar: NamesrvRegistrar,
-    agreement: Arc<dyn MetadataCommitter>,
+    committer: Arc<dyn MetadataCommitter>,
     /// The rounds that keep each [`TopicPlacement`] up to date.
     pub placement_rounds: PlacementRounds,
 }
@@ -322,12 +322,12 @@ impl TopicConfigManager {
     pub fn load(
         path: PathBuf,
         config: &BrokerConfig,
-        saver: Arc<ConfigFileWriter>,
+        config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
         registrar: NamesrvRegistrar,
-        agreement: Arc<dyn MetadataCommitter>,
+        committer: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<TopicsFile> = if agreement.starts_empty() {
+        let stored: Option<TopicsFile> = if committer.starts_empty() {
             None
         } else {
             config_file::read(&path)?
@@ -368,10 +368,10 @@ impl TopicConfigManager {
             system: wanted.into_iter().map(|t| t.topic_name).collect(),
             serves_light_queues: config.enable_lmq,
             path,
-            saver,
+            config_writer,
             clock,
             registrar,
-            agreement,
+            committer,
             placement_rounds: PlacementRounds::default(),
         })
     }
@@ -430,7 +430,7 @@ impl TopicConfigManager {
         }
         let names: Vec<String> = configs.iter().map(|c| c.topic_name.clone()).collect();
         let _writing = self.writing.lock();
-        self.agreement
+        self.committer
             .propose(MetadataChangeBatch::of_topics(configs.iter().cloned()))?;
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
@@ -657,7 +657,7 @@ impl TopicConfigManager {
     pub fn delete(&self, topic: &str) -> Result<bool, MetadataCommitError> {
         let _writing = self.writing.lock();
         // In a dledger group, every member deletes the topic's data when this change is committed.
-        self.agreement.propose(MetadataChangeBatch {
+        self.committer.propose(MetadataChangeBatch {
             deleted_topics: vec![topic.to_owned()],
             ..MetadataChangeBatch::default()
         })?;
@@ -699,7 +699,7 @@ impl TopicConfigManager {
         let names: Vec<&str> = changed.iter().map(|c| c.topic_name.as_str()).collect();
         // If this is refused, the next registration tries again.
         let proposed = self
-            .agreement
+            .committer
             .propose(MetadataChangeBatch::of_topics(changed.iter().cloned()));
         tracing::info!(?names, ?proposed, "order flags follow the name servers");
         if proposed.is_ok() {
@@ -749,7 +749,7 @@ impl TopicConfigManager {
         before: &Arc<TopicTable>,
         config: TopicConfig,
     ) -> Result<Arc<Topic>, MetadataCommitError> {
-        self.agreement
+        self.committer
             .propose(MetadataChangeBatch::of_topics([config.clone()]))?;
         let name = config.topic_name.clone();
         let topic = Arc::new(Topic::new(config, None));
@@ -773,18 +773,18 @@ impl TopicConfigManager {
     }
 
     fn save(&self, table: Arc<TopicTable>) {
-        if self.agreement.is_shared() {
+        if self.committer.is_shared() {
             return;
         }
         let is_needed = table.has_static_topics();
         if self.saves_mappings.fetch_or(is_needed, Ordering::Relaxed) || is_needed {
             let (path, table) = (mapping_file::path(&self.path), Arc::clone(&table));
-            self.saver
+            self.config_writer
                 .save_later(path, move || mapping_file::encode(&table));
         }
         // Encoding a large table takes long, and there may be many changes at once, so it is done
         // later.
-        self.saver.save_later(self.path.clone(), move || {
+        self.config_writer.save_later(self.path.clone(), move || {
             let text = serde_json::to_string_pretty(&table.wrapper(table.sorted()));
             config_file::with_checksum(&text.unwrap_or_default())
         });
@@ -965,7 +965,7 @@ mod tests {
 
     struct TopicManagerFixture {
         directory: tempfile::TempDir,
-        saver: Arc<ConfigFileWriter>,
+        config_writer: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
         _pending: crate::node::registrar::NamesrvRegistrarReceiver,
         registrar: NamesrvRegistrar,
@@ -977,7 +977,7 @@ mod tests {
             let (registrar, pending) = NamesrvRegistrar::new();
             Self {
                 directory: tempfile::tempdir().unwrap(),
-                saver: Arc::new(ConfigFileWriter::start().unwrap()),
+                config_writer: Arc::new(ConfigFileWriter::start().unwrap()),
                 _pending: pending,
                 registrar,
                 config: BrokerConfig {
@@ -994,10 +994,10 @@ mod tests {
             TopicConfigManager::load(
                 path,
                 &self.config,
-                Arc::clone(&self.saver),
+                Arc::clone(&self.config_writer),
                 clock,
                 self.registrar.clone(),
-                Arc::new(LocalMetadataCommitter::new(Arc::clone(&self.saver))),
+                Arc::new(LocalMetadataCommitter::new(Arc::clone(&self.config_writer))),
             )
             .unwrap()
         }
@@ -1136,7 +1136,7 @@ mod tests {
         topics.create_for_group("%RETRY%g", 1, 6, false).unwrap();
         assert_eq!(topics.delete("%RETRY%g"), Ok(true));
         assert_eq!(topics.delete("%RETRY%g"), Ok(false));
-        assert!(fixture.saver.flush());
+        assert!(fixture.config_writer.flush());
         let counter = topics.table().version().counter;
         let again = fixture.load();
         assert_eq!(

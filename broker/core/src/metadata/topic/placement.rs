@@ -174,7 +174,7 @@ impl TopicConfigManager {
             return Ok(false);
         }
         let configs = changed.iter().map(|topic| topic.config.clone());
-        self.agreement
+        self.committer
             .propose(MetadataChangeBatch::of_topics(configs))?;
         let mut topics = before.topics.clone();
         for topic in changed {

@@ -301,14 +301,14 @@ fn nothing_counts_as_applied_while_the_log_s_new_beginning_is_not() {
 fn a_panic_of_one_of_the_threads_is_told() {
     let dir = tempfile::tempdir().unwrap();
     let tables = tables_of_a_leader(dir.path(), 0);
-    let told = Arc::new(AtomicBool::new(false));
+    let has_failed = Arc::new(AtomicBool::new(false));
     let wake = {
-        let told = Arc::clone(&told);
-        Arc::new(move || told.store(true, Ordering::SeqCst))
+        let has_failed = Arc::clone(&has_failed);
+        Arc::new(move || has_failed.store(true, Ordering::SeqCst))
     };
     let thread = tables.spawn("test", wake, || panic!("on purpose"));
     thread.unwrap().join().unwrap();
-    assert!(told.load(Ordering::SeqCst));
+    assert!(has_failed.load(Ordering::SeqCst));
     assert!(
         tables
             .failure()

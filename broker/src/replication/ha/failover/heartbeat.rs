@@ -21,7 +21,7 @@ pub(super) async fn run(failover: &Failover) {
     let broker = &failover.broker;
     let (store, clock) = (&broker.store, &broker.node.clock);
     let mut health = CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now());
-    let (mut leader, mut outage) = (0, LogThrottle::default());
+    let (mut leader, mut log_throttle) = (0, LogThrottle::default());
     let mut answered_at = clock.monotonic();
     loop {
         let may_lead = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
@@ -33,7 +33,7 @@ pub(super) async fn run(failover: &Failover) {
         match send(failover, &mut leader, &report).await {
             Ok(response) => {
                 answered_at = clock.monotonic();
-                if let Some(after) = outage.record_success(Instant::now()) {
+                if let Some(after) = log_throttle.record_success(Instant::now()) {
                     tracing::info!(?after, "the controller answers again");
                 }
                 let keeps_master = !may_lead && response.successor.is_none();
@@ -45,7 +45,7 @@ pub(super) async fn run(failover: &Failover) {
             }
             Err(reason) => {
                 if clock.monotonic() - answered_at > QUIET_OUTAGE
-                    && outage.record_failure(Instant::now(), &reason)
+                    && log_throttle.record_failure(Instant::now(), &reason)
                 {
                     tracing::warn!(reason, "no master can be elected without the controller");
                 }

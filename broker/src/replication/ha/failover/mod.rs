@@ -105,10 +105,10 @@ impl Failover {
     /// Sends heartbeats, and saves what nobody waits for, until the broker stops.
     pub(super) async fn run(&self) {
         let save = async {
-            let mut outage = LogThrottle::default();
+            let mut log_throttle = LogThrottle::default();
             loop {
                 if let Err(reason) = self.save().await
-                    && outage.record_failure(std::time::Instant::now(), &reason)
+                    && log_throttle.record_failure(std::time::Instant::now(), &reason)
                 {
                     tracing::warn!(reason, "cannot save the state of this member");
                 }
