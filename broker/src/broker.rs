@@ -12,7 +12,7 @@ use broker_core::access::plain::PlainAcl;
 use broker_core::access::users::User;
 use broker_core::ack::{PendingSendAckTable, SendResponseEncoder};
 use broker_core::config_file::ConfigFileWriter;
-use broker_core::delay::delivery::{DueMessageDeliverer, DueMessageDestination};
+use broker_core::delay::delivery::DueMessageDeliverer;
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
 use broker_core::delay::timers::{PeerTimerProgress, TimerMessageService, TimerSettings};
 use broker_core::metadata::committer::{LocalMetadataCommitter, MetadataCommitter};
@@ -43,17 +43,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::append::group_commit;
 use crate::authorization::{Authorizer, watch_accounts};
+use crate::background::BackgroundServices;
 use crate::context::BrokerServices;
 use crate::http::HealthProbeState;
-use crate::master_services::MasterOnlyServices;
+use crate::master_services::MasterServices;
 use crate::processor::{self, RequestDispatcher};
-use crate::replication::acting_master::ActingMaster;
 use crate::replication::dledger;
 use crate::replication::dledger::metadata::{self, ReplicatedMetadata};
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha::{self, HaService, metadata_sync};
 use crate::retention::compaction::CompactionService;
-use crate::state_log::StateLogService;
 use crate::transaction::transaction_check;
 use crate::{forward, pull};
 use crate::{gateway, registration, role_change};
@@ -149,10 +148,7 @@ pub struct Broker {
     ha: Arc<HaService>,
     status: Arc<HealthProbeState>,
     stop: CancellationToken,
-    master_services: MasterOnlyServices,
-    acting_master: Arc<ActingMaster>,
-    compaction: Arc<CompactionService>,
-    state_log: Arc<StateLogService>,
+    background: BackgroundServices,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
 }
@@ -252,7 +248,6 @@ impl Broker {
                 return Err(error);
             }
         };
-        let master_services = MasterOnlyServices::new(&state);
         let broker = Arc::new(Self {
             context: Arc::new(BrokerServices {
                 state: Arc::clone(&state),
@@ -261,10 +256,7 @@ impl Broker {
             ha: Arc::new(HaService::new(failover)),
             status,
             stop: CancellationToken::new(),
-            acting_master: Arc::new(ActingMaster::new(&state, master_services.clone())),
-            master_services,
-            compaction: Arc::new(CompactionService::new(&state)),
-            state_log: Arc::new(StateLogService::new(&state)),
+            background: BackgroundServices::new(&state),
             tasks: Mutex::default(),
             threads: Mutex::default(),
             state,
@@ -281,16 +273,12 @@ impl Broker {
         state.metadata.groups.persist();
         let thread = registration::start(registration, state).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
-        listen_to_store(state, &broker.compaction, &broker.ha);
-        broker
-            .compaction
-            .start()
+        start_background_services(state, &broker.background, &broker.ha)
             .map_err(BrokerStartError::Thread)?;
         ha::start(state, &broker.ha, replication).map_err(BrokerStartError::Thread)?;
         let thread =
             metadata_sync::start(state, broker.stop.clone()).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
-        broker.follow_role_changes()?;
         broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
         if let (Some(prepared), Some(tables), Some(group)) =
             (prepared, tables, state.node.settings.dledger.clone())
@@ -299,7 +287,6 @@ impl Broker {
                 .map_err(BrokerStartError::Group)?;
             let _ = broker.context.group.set(group);
         }
-        broker.state_log.start().map_err(BrokerStartError::Thread)?;
         broker.add_missing_users(migrated);
         broker.spawn(crate::placement::run(
             Arc::clone(state),
@@ -332,6 +319,11 @@ impl Broker {
     /// writable, or else the reason.
     pub fn ready(&self) -> Result<(), String> {
         http::HealthCheck::ready(&*self.status)
+    }
+
+    /// The services that run while this broker is master.
+    pub fn master_services(&self) -> &MasterServices {
+        &self.background.master
     }
 
     /// The response of `/metrics`.
@@ -407,50 +399,6 @@ impl Broker {
                 tracing::error!(%error, fast, "stopped listening");
             }
         });
-    }
-
-    /// Starts and stops the work that only a master does, now and after every change of the role.
-    fn follow_role_changes(&self) -> Result<(), BrokerStartError> {
-        let state = &self.state;
-        let mut roles = state.node.role.subscribe();
-        let first = roles.borrow_and_update().role;
-        if first == ReplicaRole::Master {
-            state.prepare_to_lead();
-            let started = self.master_services.start(&DueMessageDestination::OwnLog);
-            started.map_err(BrokerStartError::Thread)?;
-        }
-        state.timers.start().map_err(BrokerStartError::Thread)?;
-        self.acting_master
-            .start()
-            .map_err(BrokerStartError::Thread)?;
-        let (stop, master_services) = (self.stop.clone(), self.master_services.clone());
-        let mut played = first;
-        self.spawn(async move {
-            loop {
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    changed = roles.changed() => if changed.is_err() { return },
-                }
-                let role = roles.borrow_and_update().role;
-                // A slave whose master has another address now, or none.
-                if std::mem::replace(&mut played, role) == role && role == ReplicaRole::Slave {
-                    continue;
-                }
-                let master_services = master_services.clone();
-                // `stop` waits for threads, so call it on a thread that may block.
-                let played = tokio::task::spawn_blocking(move || match role {
-                    ReplicaRole::Master => master_services.start(&DueMessageDestination::OwnLog),
-                    ReplicaRole::Slave | ReplicaRole::Undecided => {
-                        master_services.stop();
-                        Ok(())
-                    }
-                });
-                if let Ok(Err(error)) = played.await {
-                    tracing::error!(%error, "a duty of the master does not run, such as the delivery of delayed messages");
-                }
-            }
-        });
-        Ok(())
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -549,23 +497,15 @@ impl Broker {
 
     fn close(&self) {
         let BrokerState {
-            timers,
-            metadata,
-            store,
-            ..
+            metadata, store, ..
         } = &*self.state;
-        self.acting_master.stop();
-        self.master_services.stop();
-        self.compaction.stop();
+        self.background.stop(|| self.ha.stop());
         if let Some(metrics) = self.state.timer_metrics() {
             let config = self.state.node.settings.root.join("config");
             metadata
                 .config_writer
                 .save(config.join("timermetrics"), metrics);
         }
-        timers.stop();
-        self.ha.stop();
-        self.state_log.stop();
         if let Some(group) = self.context.group.get() {
             group.stop();
         }
@@ -597,9 +537,23 @@ impl std::fmt::Debug for Broker {
     }
 }
 
+/// Makes a master that need not ask anybody lead, and starts the services.
+pub(crate) fn start_background_services(
+    state: &Arc<BrokerState>,
+    services: &BackgroundServices,
+    ha: &Arc<HaService>,
+) -> io::Result<()> {
+    let compaction = Arc::new(CompactionService::new(state));
+    listen_to_store(state, &compaction, ha);
+    if state.node.is_master() {
+        state.prepare_to_lead();
+    }
+    services.start(&compaction)
+}
+
 /// Connects the store with the parts that wait for its messages and watermarks, or that keep files
 /// from being deleted.
-pub(crate) fn listen_to_store(
+fn listen_to_store(
     state: &Arc<BrokerState>,
     compaction: &Arc<CompactionService>,
     ha: &Arc<HaService>,

@@ -7,6 +7,8 @@
 
 pub mod append;
 mod authorization;
+mod background;
+mod blocking;
 pub mod broker;
 pub mod cli;
 mod context;
@@ -14,7 +16,7 @@ mod forward;
 mod gateway;
 mod group_topics;
 pub mod http;
-mod master_services;
+pub mod master_services;
 mod placement;
 mod pop;
 pub mod processor;
@@ -30,7 +32,6 @@ mod send;
 mod simulation;
 mod state_log;
 mod transaction;
-mod worker;
 
 pub use broker::{Broker, BrokerStartError};
 pub use broker_core::node::settings::BrokerSettings;

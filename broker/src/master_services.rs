@@ -1,89 +1,107 @@
-//! The work that only one member of a group does: the master, or the slave that acts for it. Each
-//! kind has a thread of its own.
+//! The services that only one member of a group runs: the master, or the slave that acts for it.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
-use broker_core::delay::schedule::ScheduleMessageService;
-use broker_core::delay::timers::TimerMessageService;
+use broker_core::service::{NextStep, Service, ServiceExecutor, ServiceRunner, ServiceSignal};
 
 use crate::pop::revive::PopReviveService;
 use crate::transaction::transaction_check::TransactionCheckService;
 
-/// One kind of this work. Its methods must not have names that the services have, too.
-trait MasterOnlyService: Send + Sync {
-    /// Starts the work, if it is not running yet. Messages that are due go to the target.
-    fn activate(&self, target: DueMessageDestination) -> io::Result<()>;
-    /// Stops the work and waits for its end.
-    fn deactivate(&self);
+/// Pause after a thread could not be started.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Starts and stops these services together.
+pub struct MasterServices {
+    state: Arc<BrokerState>,
+    pub(crate) delay_levels: ServiceRunner,
+    pub(crate) transactions: ServiceRunner,
+    pub(crate) leases: ServiceRunner,
 }
 
-impl MasterOnlyService for Arc<ScheduleMessageService> {
-    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
-        ScheduleMessageService::start(self, target)
+impl MasterServices {
+    pub(crate) fn new(state: &Arc<BrokerState>, executor: &ServiceExecutor) -> Self {
+        let runner = |name| ServiceRunner::new(name, executor.clone());
+        Self {
+            state: Arc::clone(state),
+            delay_levels: runner("delay-levels"),
+            transactions: runner("transactions"),
+            leases: runner("leases"),
+        }
     }
 
-    fn deactivate(&self) {
-        ScheduleMessageService::stop(self);
+    /// Starts what is not running yet. Messages that are due go to `destination`.
+    ///
+    /// # Errors
+    ///
+    /// If a thread cannot be started.
+    pub fn start(&self, destination: &DueMessageDestination) -> io::Result<()> {
+        let state = &self.state;
+        self.delay_levels
+            .start(state.schedule.service(destination.clone()))?;
+        state.timers.deliver_to(destination.clone());
+        self.transactions
+            .start(TransactionCheckService::new(state).service(destination.clone()))?;
+        match destination {
+            DueMessageDestination::OwnLog => {
+                self.leases.start(PopReviveService::new(state).service())
+            }
+            // A slave cannot store leases, so popped messages wait for the master.
+            DueMessageDestination::OtherMasters(_) => Ok(()),
+        }
+    }
+
+    /// Stops all of them. Blocks until nothing is delivered any more.
+    pub fn stop(&self) {
+        self.delay_levels.stop();
+        self.state.timers.end_delivery();
+        self.transactions.stop();
+        self.leases.stop();
     }
 }
 
-impl MasterOnlyService for Arc<TimerMessageService> {
-    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
-        self.deliver_to(target);
-        Ok(())
-    }
+/// Runs the master's services while the broker is master. It is a service itself because stopping
+/// them blocks, which a change of the role must not.
+pub(crate) struct MasterServiceSupervisor {
+    services: Arc<MasterServices>,
+    is_leading: bool,
+}
 
-    fn deactivate(&self) {
-        self.end_delivery();
+impl MasterServiceSupervisor {
+    pub(crate) fn new(services: &Arc<MasterServices>) -> Self {
+        Self {
+            services: Arc::clone(services),
+            is_leading: false,
+        }
     }
 }
 
-impl MasterOnlyService for Arc<TransactionCheckService> {
-    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
-        TransactionCheckService::start(self, target)
+impl Service for MasterServiceSupervisor {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        self.services.state.node.role.signal()
     }
 
-    fn deactivate(&self) {
-        TransactionCheckService::stop(self);
-    }
-}
-
-impl MasterOnlyService for Arc<PopReviveService> {
-    fn activate(&self, target: DueMessageDestination) -> io::Result<()> {
-        PopReviveService::start(self, &target)
-    }
-
-    fn deactivate(&self) {
-        PopReviveService::stop(self);
-    }
-}
-
-/// All of this work.
-#[derive(Clone)]
-pub(crate) struct MasterOnlyServices(Arc<[Box<dyn MasterOnlyService>]>);
-
-impl MasterOnlyServices {
-    pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
-        Self(Arc::new([
-            Box::new(Arc::clone(&state.schedule)),
-            Box::new(Arc::clone(&state.timers)),
-            Box::new(Arc::new(TransactionCheckService::new(state))),
-            Box::new(Arc::new(PopReviveService::new(state))),
-        ]))
+    fn step(&mut self) -> NextStep {
+        if !self.services.state.node.is_master() {
+            self.finish();
+            return NextStep::Idle;
+        }
+        self.is_leading = true;
+        match self.services.start(&DueMessageDestination::OwnLog) {
+            Ok(()) => NextStep::Idle,
+            Err(error) => {
+                tracing::error!(%error, "cannot start a service of the master, such as the delivery of delayed messages; will try again");
+                NextStep::Retry(RETRY_AFTER)
+            }
+        }
     }
 
-    /// Starts what is not running yet.
-    pub(crate) fn start(&self, target: &DueMessageDestination) -> io::Result<()> {
-        self.0
-            .iter()
-            .try_for_each(|service| service.activate(target.clone()))
-    }
-
-    /// Stops everything and waits for the end.
-    pub(crate) fn stop(&self) {
-        self.0.iter().for_each(|service| service.deactivate());
+    fn finish(&mut self) {
+        if std::mem::take(&mut self.is_leading) {
+            self.services.stop();
+        }
     }
 }

@@ -1,15 +1,14 @@
-//! The thread of the state log: on a master it appends what has changed, on all others it applies
+//! The service of the state log: on a master it appends what has changed, on all others it applies
 //! what has arrived ([`broker_core::state_log`]). It also writes Apache's JSON files, and lets
 //! lite topics expire.
 
-use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::service::{NextStep, Service, ServiceSignal};
 
 use crate::retention::lite_expiry::LiteTopicExpiry;
-use crate::worker::ServiceThread;
 
 /// Offsets that were committed within this time before a crash or an election may be lost.
 const TICK: Duration = Duration::from_millis(200);
@@ -20,40 +19,41 @@ const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 /// See the description of this file.
 pub(crate) struct StateLogService {
     state: Arc<BrokerState>,
-    worker: ServiceThread,
+    signal: Arc<ServiceSignal>,
+    expiry: LiteTopicExpiry,
+    /// On the monotonic clock.
+    exported_at: Duration,
+}
+
+impl Service for StateLogService {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.signal
+    }
+
+    fn step(&mut self) -> NextStep {
+        self.state.state_log.tick();
+        self.expiry.step(&self.state);
+        let now = self.state.node.clock.monotonic();
+        if now >= self.exported_at + self.export_interval() {
+            self.exported_at = now;
+            export(&self.state);
+        }
+        NextStep::After(TICK)
+    }
+
+    fn finish(&mut self) {
+        self.state.state_log.tick();
+        export(&self.state);
+    }
 }
 
 impl StateLogService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            worker: ServiceThread::new("state-log"),
-        }
-    }
-
-    pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
-        let service = Arc::clone(self);
-        self.worker.start(move || service.run())
-    }
-
-    /// Ends the thread, and appends or applies the last changes.
-    pub(crate) fn stop(&self) {
-        self.worker.stop(|| {});
-        self.state.state_log.tick();
-        self.export();
-    }
-
-    fn run(&self) {
-        let mut exported = Instant::now();
-        let mut expiry = LiteTopicExpiry::default();
-        while !self.worker.is_stopped() {
-            self.state.state_log.tick();
-            expiry.step(&self.state);
-            if exported.elapsed() >= self.export_interval() {
-                exported = Instant::now();
-                self.export();
-            }
-            std::thread::park_timeout(TICK);
+            signal: Arc::default(),
+            expiry: LiteTopicExpiry::default(),
+            exported_at: state.node.clock.monotonic(),
         }
     }
 
@@ -66,11 +66,13 @@ impl StateLogService {
         let bytes = self.state.metadata.offsets.file_bytes() as u64;
         configured.max(Duration::from_secs(bytes / EXPORT_BYTES_PER_SECOND))
     }
+}
 
-    /// Writes Apache's JSON files.
-    pub(crate) fn export(&self) {
-        let metadata = &self.state.metadata;
-        metadata.offsets.persist(&metadata.config_writer);
-        self.state.schedule.persist_logged();
-    }
+/// Writes Apache's JSON files.
+pub(crate) fn export(state: &BrokerState) {
+    state
+        .metadata
+        .offsets
+        .persist(&state.metadata.config_writer);
+    state.schedule.persist_logged();
 }

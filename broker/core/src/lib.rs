@@ -18,6 +18,7 @@ pub mod pop;
 pub mod quota;
 pub mod replication;
 pub mod retry_topics;
+pub mod service;
 pub mod state;
 pub mod state_log;
 pub mod transaction;

@@ -9,10 +9,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+
+use crate::service::ServiceSignal;
 
 /// The table has the states of this many half messages before the first open one.
 const REMEMBERED: i64 = 1 << 20;
@@ -293,8 +295,9 @@ impl HalfMessageTableInner {
 #[derive(Debug, Default)]
 pub struct HalfMessageTable {
     table: Mutex<HalfMessageTableInner>,
-    /// Notified when the table was read or cleared.
+    /// Notified when the table was read.
     changed: Condvar,
+    signal: Arc<ServiceSignal>,
     /// Offsets at which a slave has sent the open messages to another master, while the master was
     /// away. The slave keeps them until the master is back, the master until it has logged them.
     escaped: Mutex<Vec<Range<i64>>>,
@@ -309,7 +312,7 @@ impl HalfMessageTable {
             generation: table.generation + 1,
             ..HalfMessageTableInner::default()
         };
-        self.changed.notify_all();
+        self.signal.wake();
         table.generation
     }
 
@@ -355,7 +358,7 @@ impl HalfMessageTable {
     /// Asks that open messages before this position are copied to the end of the log.
     pub fn request_release(&self, position: u64) {
         self.table.lock().expiring = Some(position);
-        self.changed.notify_all();
+        self.signal.wake();
     }
 
     /// Takes the position of [`Self::request_release`].
@@ -376,22 +379,9 @@ impl HalfMessageTable {
         table.known
     }
 
-    /// Waits until the table is cleared, a release is requested, `stopped` is set and
-    /// [`Self::wake`] was called, or the time is over.
-    pub fn wait_invalidated(&self, stopped: &AtomicBool, timeout: Duration) {
-        let mut table = self.table.lock();
-        let goes_on = |table: &mut HalfMessageTableInner| {
-            table.known && table.expiring.is_none() && !stopped.load(Ordering::SeqCst)
-        };
-        self.changed.wait_while_for(&mut table, goes_on, timeout);
-    }
-
-    /// Wakes [`Self::wait_invalidated`].
-    pub fn wake(&self) {
-        // Take the lock, so that the waiting thread cannot miss the flag between reading it and
-        // waiting.
-        let _table = self.table.lock();
-        self.changed.notify_all();
+    /// Woken when the table is cleared, or a release is requested.
+    pub fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.signal
     }
 
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several

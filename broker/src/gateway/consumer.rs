@@ -21,13 +21,13 @@ use super::session::LEASE_MS;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::append::group_commit;
 use crate::authorization::Authorized;
+use crate::blocking::run_blocking;
 use crate::forward::{ForwardPolicy, MasterLink};
 use crate::pop::leases::{self, AckOutcome, InvisibleTime, PoppedMessageId};
 use crate::pop::pop_request::{self, ConsumeRequest, PopOptions};
 use crate::pop::send_back::{SendBackRequest, send_back};
 use crate::pop::{self, EmptyPopReason, PopAttemptOutcome, PopResult, ValidatedPopRequest};
 use crate::request_error::RequestError;
-use crate::worker::run_blocking;
 
 /// Longest time that a consumer waits for messages in one call.
 pub(super) const MAX_POLL: Duration = Duration::from_secs(20);

@@ -14,9 +14,9 @@ use protocol::{RemotingCommand, request_code};
 
 use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, messages};
+use crate::blocking::run_blocking;
 use crate::forward::ForwardPolicy;
 use crate::pop::lite_subscription::change_subscriptions;
-use crate::worker::run_blocking;
 
 fn action_of(action: i32) -> Result<LiteSubscriptionAction, Status> {
     Ok(match action {

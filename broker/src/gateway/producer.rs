@@ -29,6 +29,7 @@ use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic
 use crate::append::group_commit::{self, DurabilityTarget};
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
+use crate::blocking::run_blocking;
 use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
 use crate::send::put::{
@@ -38,7 +39,6 @@ use crate::send::put::{
 use crate::send::quotas::{SendPacing, SendRejection};
 use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
-use crate::worker::run_blocking;
 
 /// Longest delay of a refusal while the master hands over. Clients repeat a send at once, and
 /// only twice.

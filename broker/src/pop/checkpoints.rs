@@ -16,6 +16,7 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::REVIVE_TOPIC_PREFIX;
 use broker_core::pop::PopTopicKind;
 use broker_core::pop::queue::MAX_BATCH;
+use broker_core::service::ServiceSignal;
 use protocol::json;
 use protocol::message::{MessageRecordView, property};
 use serde::Deserialize;
@@ -24,7 +25,6 @@ use store::PutError;
 use super::leases::record_at;
 use super::revive::redelivery_topic;
 use crate::append::inner::{InnerMessage, append_inner, copy_of};
-use crate::worker::ServiceThread;
 
 /// This group's offset is the last record that is done, not the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
@@ -164,7 +164,7 @@ impl OpenPopCheckpoints {
 }
 
 /// Copies messages back whose time is over. Does nothing if Apache's broker never had this store.
-pub(super) fn finish(broker: &Arc<BrokerState>, worker: &ServiceThread) {
+pub(super) fn finish(broker: &Arc<BrokerState>, signal: &ServiceSignal) {
     let cluster = &broker.node.settings.raw.broker_cluster_name;
     let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
     let Some(topic) = broker.metadata.topics.get(&name) else {
@@ -178,10 +178,10 @@ pub(super) fn finish(broker: &Arc<BrokerState>, worker: &ServiceThread) {
     let is_complete = is_open && late == 0 && unread < MAX_UNREAD;
     let until = if is_complete { now - SLACK } else { i64::MIN };
     for queue_id in 0..topic.config.read_queue_nums {
-        if worker.is_stopped() {
+        if signal.is_stopped() {
             return;
         }
-        if let Err(error) = finish_queue(broker, &name, queue_id, until, worker) {
+        if let Err(error) = finish_queue(broker, &name, queue_id, until, signal) {
             tracing::warn!(%error, "messages that were popped from another broker are handed out later");
         }
     }
@@ -192,7 +192,7 @@ fn finish_queue(
     topic: &str,
     queue_id: i32,
     until: i64,
-    worker: &ServiceThread,
+    signal: &ServiceSignal,
 ) -> Result<(), PutError> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
     let max = store.max_offset(topic, queue_id);
@@ -202,7 +202,7 @@ fn finish_queue(
         .max(store.min_offset(topic, queue_id));
     let mut committed = next;
     let mut open = OpenPopCheckpoints::default();
-    while next < max && !worker.is_stopped() {
+    while next < max && !signal.is_stopped() {
         let units = store.query_consume_queue(topic, queue_id, next, UNITS);
         if units.is_empty() {
             break;
@@ -233,7 +233,7 @@ fn finish_queue(
         } else {
             until.max(open.newest - SLACK)
         };
-        copy_back(broker, &open.take_ended(time), worker)?;
+        copy_back(broker, &open.take_ended(time), signal)?;
         let first = open.checkpoints.keys().next();
         let all_before = first.copied().unwrap_or(next);
         if all_before > committed {
@@ -249,7 +249,7 @@ fn finish_queue(
 fn copy_back(
     broker: &Arc<BrokerState>,
     ended: &[(PopCheckpointKey, Vec<i64>)],
-    worker: &ServiceThread,
+    signal: &ServiceSignal,
 ) -> Result<(), PutError> {
     let epoch = broker.acks.epoch();
     let (mut end, mut messages) = (0, 0);
@@ -288,12 +288,12 @@ fn copy_back(
             };
             let copied = loop {
                 match copy() {
-                    Err(PutError::Busy(_)) if !worker.is_stopped() => {
+                    Err(PutError::Busy(_)) if !signal.is_stopped() => {
                         broker.store.drive();
                         broker.store.request_flush();
                         let written = broker.store.written();
                         broker.store.wait_flushed(written, FLUSH_TIMEOUT);
-                        std::thread::sleep(BUSY_PAUSE);
+                        signal.sleep(BUSY_PAUSE);
                     }
                     copied => break copied,
                 }
@@ -326,7 +326,7 @@ fn copy_back(
     broker.store.request_flush();
     while !(broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
         let is_lost = broker.acks.epoch() != epoch || broker.store.poisoned().is_some();
-        if is_lost || worker.is_stopped() {
+        if is_lost || signal.is_stopped() {
             return Err(PutError::Busy("the log was not flushed"));
         }
     }

@@ -576,7 +576,7 @@ fn bury(
         retries_in_place: max_retries,
     };
     let moved = dead_letters.run(exhausted);
-    broker.leases.wake_reviver();
+    broker.leases.signal().wake();
     moved.map_or_else(
         |error| PopAttemptOutcome::Refused(leases::refusal(&error)),
         |()| PopAttemptOutcome::More,
@@ -735,7 +735,7 @@ impl<'a> PopCollector<'a> {
         }
         if self.job.attempt.is_none() && leases.is_ordered() {
             leases.forget_order();
-            self.broker.leases.wake_reviver();
+            self.broker.leases.signal().wake();
         }
         Some(leases)
     }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
 use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{GroupTopicPopLeases, PopLeaseQueues, PopLeaseTableLoader, PopQueueId};
+use broker_core::service::{NextStep, Service, ServiceSignal};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
@@ -23,7 +23,6 @@ use super::checkpoints;
 use super::leases::{self, InvisibleTime, record_at};
 use super::retries::{self, retry_properties, with_original_topic};
 use crate::append::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
-use crate::worker::ServiceThread;
 
 /// The consumer group whose offset says from where the leases must be read.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
@@ -62,15 +61,63 @@ const FIRST_POP_TIME: &str = "1ST_POP_TIME";
 /// See the description of this file.
 pub(crate) struct PopReviveService {
     state: Arc<BrokerState>,
-    worker: ServiceThread,
 }
 
-/// What the thread keeps between two calls of [`PopReviveService::step`].
-pub(crate) struct PopReviveWorkerState {
+/// The running service.
+struct PopReviveWorker {
+    revival: PopReviveService,
     /// When this broker became master, and when the periodic work was last done.
     since: Duration,
     tidied: Duration,
     progress: PopReviveProgress,
+}
+
+impl Service for PopReviveWorker {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        self.revival.state.leases.signal()
+    }
+
+    fn step(&mut self) -> NextStep {
+        let state = &self.revival.state;
+        let BrokerState {
+            node,
+            store,
+            acks,
+            leases,
+            ..
+        } = &**state;
+        let clock = &node.clock;
+        if !leases.is_loaded() {
+            // First wait until everything that was received from the previous master is in its
+            // queues, and on disk. Otherwise a power cut could lose copies of messages whose
+            // offsets are committed soon.
+            let end = store.appended();
+            let is_complete =
+                state.wait_written(end, acks.epoch()) && store.wait_flushed(end, FLUSH_TIMEOUT);
+            if !is_complete || !self.revival.read(&mut self.progress) {
+                return NextStep::Retry(RETRY_AFTER);
+            }
+        }
+        if clock.monotonic().saturating_sub(self.tidied) >= HOUSEKEEPING_INTERVAL {
+            self.tidied = clock.monotonic();
+            self.revival.housekeep(&mut self.progress);
+            checkpoints::finish(state, leases.signal());
+            retries::migrate_retries(state, self.since);
+        }
+        let now = clock.now_ms();
+        match leases.next_expiry(|| self.revival.revive(now)) {
+            i64::MAX => NextStep::After(HOUSEKEEPING_INTERVAL),
+            next => {
+                let rest = u64::try_from(next - now).unwrap_or(0);
+                NextStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
+            }
+        }
+    }
+
+    /// Another broker is now responsible for the leases.
+    fn finish(&mut self) {
+        self.revival.state.leases.invalidate();
+    }
 }
 
 /// From where the leases must be read.
@@ -88,93 +135,21 @@ impl PopReviveService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            worker: ServiceThread::new("leases"),
         }
     }
 
-    /// A slave that acts for its master cannot store leases, so popped messages wait for the
-    /// master.
-    pub(crate) fn start(self: &Arc<Self>, target: &DueMessageDestination) -> std::io::Result<()> {
-        if matches!(target, DueMessageDestination::OtherMasters(_)) {
-            return Ok(());
-        }
-        let revival = Arc::clone(self);
-        self.worker.start(move || revival.run())
-    }
-
-    /// Stops the thread and waits for it. Clears the leases, because another broker is now
-    /// responsible for them.
-    pub(crate) fn stop(&self) {
-        if self.worker.stop(|| self.state.leases.wake_reviver()) {
-            self.state.leases.invalidate();
-        }
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.worker.is_stopped()
-    }
-
-    fn run(&self) {
-        let mut work = self.worker_state();
-        while !self.is_stopped() {
-            let Some((now, next)) = self.step(&mut work) else {
-                std::thread::park_timeout(RETRY_AFTER);
-                continue;
-            };
-            let most = match next {
-                i64::MAX => HOUSEKEEPING_INTERVAL,
-                _ => CLOCK_CHECK_INTERVAL,
-            };
-            if self.is_stopped() {
-                return;
-            }
-            self.state.leases.wait(now, most);
-        }
-    }
-
-    /// The state for the first [`Self::step`] of a master.
-    pub(crate) fn worker_state(&self) -> PopReviveWorkerState {
+    pub(crate) fn service(self) -> impl Service {
         let now = self.state.node.clock.monotonic();
-        PopReviveWorkerState {
+        PopReviveWorker {
+            revival: self,
             since: now,
             tidied: now,
             progress: PopReviveProgress::default(),
         }
     }
 
-    /// One round of the thread. Returns its time and when the next lease ends, or `None` if the
-    /// leases cannot be read yet.
-    pub(crate) fn step(&self, work: &mut PopReviveWorkerState) -> Option<(i64, i64)> {
-        let BrokerState {
-            node,
-            store,
-            acks,
-            leases,
-            ..
-        } = &*self.state;
-        let clock = &node.clock;
-        if !leases.is_loaded() {
-            // First wait until everything that was received from the previous master is in its
-            // queues, and on disk. Otherwise a power cut could lose copies of messages whose
-            // offsets are committed soon.
-            let end = store.appended();
-            let is_complete = self.state.wait_written(end, acks.epoch())
-                && store.wait_flushed(end, FLUSH_TIMEOUT);
-            if !is_complete || !self.read(&mut work.progress) {
-                return None;
-            }
-        }
-        if clock.monotonic().saturating_sub(work.tidied) >= HOUSEKEEPING_INTERVAL {
-            work.tidied = clock.monotonic();
-            self.housekeep(&mut work.progress);
-            checkpoints::finish(&self.state, &self.worker);
-            retries::migrate_retries(&self.state, work.since);
-        }
-        let now = clock.now_ms();
-        leases.set_alarm(i64::MAX);
-        let next = self.revive(now);
-        leases.schedule_expiry(next);
-        Some((now, next))
+    fn is_stopped(&self) -> bool {
+        self.state.leases.signal().is_stopped()
     }
 
     /// Restores the leases from the log. Returns false if that was interrupted.

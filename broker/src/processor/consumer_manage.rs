@@ -18,9 +18,9 @@ use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::append::static_topics::physical_queue;
+use crate::blocking::run_blocking;
 use crate::pop::{leases, pop_request};
 use crate::replication::ha::metadata_sync;
-use crate::worker::run_blocking;
 
 /// How long a master that may have been replaced renews locks. Its consumers trust them for 30 s
 /// more, and its successor keeps them for 60 s.

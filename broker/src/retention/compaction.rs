@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use parking_lot::{Condvar, Mutex};
+use broker_core::service::{NextStep, Service, ServiceSignal};
+use parking_lot::Mutex;
 use protocol::message::{MessageRecordView, property};
 use store::{
     CompactionScan, ConsumeQueue, NewestRecordOfKey, PutError, PutMessage, TagsCode, error_chain,
 };
 
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties, tags_code};
-use crate::worker::ServiceThread;
 
 /// Limits for records that are copied together: number and bytes.
 const BATCH_RECORDS: usize = 256;
@@ -98,7 +98,7 @@ impl CompactionSpaceGain {
 }
 
 #[derive(Debug, Default)]
-struct CompactionSignal {
+struct CompactionProgress {
     released: DeletableCommitLogRange,
     /// The end of a file that should be deleted.
     wanted: Option<u64>,
@@ -107,36 +107,43 @@ struct CompactionSignal {
 /// The thread that prepares the log's oldest files for deletion.
 pub(crate) struct CompactionService {
     state: Arc<BrokerState>,
-    signal: Mutex<CompactionSignal>,
-    changed: Condvar,
-    worker: ServiceThread,
+    progress: Mutex<CompactionProgress>,
+    signal: Arc<ServiceSignal>,
     /// Bytes that were copied since the start.
     copied: AtomicU64,
     gain: Mutex<CompactionSpaceGain>,
+}
+
+struct CompactionWorker(Arc<CompactionService>);
+
+impl Service for CompactionWorker {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.0.signal
+    }
+
+    fn step(&mut self) -> NextStep {
+        self.0.step();
+        // A slave's wait for its master may have consumed the wake-up.
+        match self.0.progress.lock().wanted {
+            Some(_) => NextStep::Again,
+            None => NextStep::Idle,
+        }
+    }
 }
 
 impl CompactionService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            signal: Mutex::default(),
-            changed: Condvar::new(),
-            worker: ServiceThread::new("compaction"),
+            progress: Mutex::default(),
+            signal: Arc::default(),
             copied: AtomicU64::new(0),
             gain: Mutex::default(),
         }
     }
 
-    pub(crate) fn start(self: &Arc<Self>) -> std::io::Result<()> {
-        let compaction = Arc::clone(self);
-        self.worker.start(move || compaction.run())
-    }
-
-    pub(crate) fn stop(&self) {
-        self.worker.stop(|| {
-            drop(self.signal.lock());
-            self.changed.notify_all();
-        });
+    pub(crate) fn service(self: &Arc<Self>) -> impl Service + use<> {
+        CompactionWorker(Arc::clone(self))
     }
 
     /// Whether this part of the log holds no record that a compacted topic must keep. If that is
@@ -147,39 +154,28 @@ impl CompactionService {
         if !table.iter().any(|topic| topic.is_compacted) {
             return true;
         }
-        let mut signal = self.signal.lock();
-        let DeletableCommitLogRange { below, cuts } = signal.released;
+        let mut progress = self.progress.lock();
+        let DeletableCommitLogRange { below, cuts } = progress.released;
         if below >= log.end && cuts == self.state.store.truncation_count() {
             return true;
         }
-        signal.wanted = Some(log.end);
-        drop(signal);
-        self.changed.notify_all();
+        progress.wanted = Some(log.end);
+        self.signal.wake();
         false
     }
 
     fn is_stopped(&self) -> bool {
-        self.worker.is_stopped()
+        self.signal.is_stopped()
     }
 
-    fn run(&self) {
-        while !self.is_stopped() {
-            self.step(&|| self.wait_for_master());
-            let is_idle =
-                |signal: &mut CompactionSignal| signal.wanted.is_none() && !self.is_stopped();
-            self.changed.wait_while(&mut self.signal.lock(), is_idle);
-        }
-    }
-
-    /// Prepares the file that retention has asked for, if any. A slave calls `wait_for_master`
-    /// while it lacks its master's copies, and gives up when that returns false.
-    pub(crate) fn step(&self, wait_for_master: &dyn Fn() -> bool) {
-        let Some(wanted) = self.signal.lock().wanted.take() else {
+    /// Prepares the file that retention has asked for, if any.
+    fn step(&self) {
+        let Some(wanted) = self.progress.lock().wanted.take() else {
             return;
         };
-        match self.release(wanted, wait_for_master) {
+        match self.release(wanted) {
             Ok(released) => {
-                self.signal.lock().released = released;
+                self.progress.lock().released = released;
                 self.state.store.delete_expired_now();
             }
             Err(CompactionError::Stopped) => {}
@@ -194,11 +190,7 @@ impl CompactionService {
 
     /// Makes sure that each key with a record below the result has a newer one behind it, or is
     /// deleted. `wanted` is the least result.
-    fn release(
-        &self,
-        wanted: u64,
-        wait_for_master: &dyn Fn() -> bool,
-    ) -> Result<DeletableCommitLogRange, CompactionError> {
+    fn release(&self, wanted: u64) -> Result<DeletableCommitLogRange, CompactionError> {
         let BrokerState {
             store,
             metadata,
@@ -222,7 +214,7 @@ impl CompactionService {
         for topic in table.iter().filter(|topic| topic.is_compacted) {
             for queue_id in store.queues_of(topic.name()) {
                 let queue = store.queue(topic.name(), queue_id)?;
-                below = self.release_queue(&queue, wanted, below, wait_for_master)?;
+                below = self.release_queue(&queue, wanted, below)?;
             }
         }
         if !is_roomy {
@@ -244,14 +236,13 @@ impl CompactionService {
         queue: &Arc<ConsumeQueue>,
         wanted: u64,
         below: u64,
-        wait_for_master: &dyn Fn() -> bool,
     ) -> Result<u64, CompactionError> {
         let BrokerState { store, acks, .. } = &*self.state;
         let mut from = queue.min_offset();
         loop {
             let epoch = acks.epoch();
             let mut newest = store
-                .newest_records(queue, from, below, self.worker.stopped())
+                .newest_records(queue, from, below, self.signal.stop_flag())
                 .map_err(|error| self.failure(error))?;
             loop {
                 let is_master = self.state.node.is_master();
@@ -260,7 +251,7 @@ impl CompactionService {
                 if is_master && !self.state.wait_written(store.appended(), epoch) {
                     return Err(CompactionError::InDoubt);
                 }
-                let left = newest.catch_up(self.worker.stopped());
+                let left = newest.catch_up(self.signal.stop_flag());
                 if left.map_err(|error| self.failure(error))? == 0 {
                     break;
                 }
@@ -273,7 +264,7 @@ impl CompactionService {
                 if free >= wanted {
                     return Ok(free);
                 }
-                if !wait_for_master() {
+                if !self.wait_for_master() {
                     return Err(CompactionError::Stopped);
                 }
             }
@@ -292,12 +283,13 @@ impl CompactionService {
         }
     }
 
-    /// Returns false if the thread must end.
+    /// On a slave that lacks its master's copies. Returns false if it has to give up.
     fn wait_for_master(&self) -> bool {
-        let mut signal = self.signal.lock();
-        if !self.is_stopped() {
-            self.changed.wait_for(&mut signal, POLL_INTERVAL);
+        // Without threads, nothing arrives during a step.
+        if !self.state.store.config().background_threads {
+            return false;
         }
+        self.signal.wait(Some(POLL_INTERVAL));
         !self.is_stopped()
     }
 
@@ -376,7 +368,7 @@ impl CompactionService {
                 }
                 Err(PutError::Busy(_)) if tries < TRIES => {
                     store.drive();
-                    std::thread::park_timeout(RETRY_AFTER);
+                    self.signal.sleep(RETRY_AFTER);
                 }
                 Err(source) => {
                     return Err(CompactionError::Copy {

@@ -14,9 +14,9 @@ use store::TIMER_DEL_UNIQKEY;
 use crate::append::delivery_time::{DeliveryTimeLimits, RecallHandle};
 use crate::append::inner::{InnerMessage, put_message};
 use crate::authorization::{AccessControlled, AclResources, Authorized, published};
+use crate::blocking::run_blocking;
 use crate::forward::{forward, master_of};
 use crate::request_error::RequestError;
-use crate::worker::run_blocking;
 
 /// Tag of the record that recalls a message.
 const RECALL_TAG: &str = "_RECALL_TAG_";

@@ -104,9 +104,8 @@ impl History {
             environment.complete(steps.become_master(lost));
         } else {
             end = store.appended();
-            master.state.prepare_to_lead();
         }
-        master.deliver_to(Some(DueMessageDestination::OwnLog));
+        master.step(BackgroundStep::Supervisor);
         self.master = Some(master);
         end
     }
@@ -282,7 +281,8 @@ impl History {
         let client = slave.state.node.client();
         let merged = metadata_sync::merge_slave_progress(&slave.state, &client, &[]);
         self.environment.complete(merged);
-        slave.deliver_to(Some(DueMessageDestination::OtherMasters(other.clone())));
+        let destination = DueMessageDestination::OtherMasters(other.clone());
+        slave.services.master.start(&destination).unwrap();
         for step in [
             BackgroundStep::DelayLevels,
             BackgroundStep::Timers,
@@ -290,7 +290,9 @@ impl History {
         ] {
             while slave.step(step) {}
         }
-        slave.deliver_to(None);
+        slave.services.master.stop();
+        // That has woken the timers.
+        slave.step(BackgroundStep::Timers);
         let now = self.environment.time.latest_ms();
         if self.one_in(3) {
             self.master_volume.clear();

@@ -10,11 +10,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::delay::delivery::DueMessageDestination;
-use broker_core::delay::schedule::ScheduleWorkerState;
-use broker_core::delay::timers::{TimerThreadNextStep, TimerWorkerState};
 use broker_core::node::BrokerLifecyclePhase;
 use broker_core::node::store_config::store_config;
+use broker_core::service::NextStep;
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::Redacted;
 use futures::FutureExt as _;
@@ -26,14 +24,11 @@ use tokio::runtime::Runtime;
 use super::connection::{ResponseFuture, SimulatedConnection};
 use super::link::SharedLink;
 use super::machine::{SimulatedTime, Volume};
+use crate::background::BackgroundServices;
 use crate::context::BrokerServices;
-use crate::pop::revive::{PopReviveService, PopReviveWorkerState};
 use crate::processor::RequestDispatcher;
-use crate::retention::compaction::CompactionService;
 use crate::retention::lite_expiry::LiteTopicExpiry;
-use crate::state_log::StateLogService;
-use crate::transaction::transaction_check::{TransactionCheckService, TransactionCheckWorkerState};
-use crate::{BrokerConfig, BrokerSettings, broker};
+use crate::{BrokerConfig, BrokerSettings, broker, state_log};
 
 pub(super) const BROKER_NAME: &str = "broker-a";
 pub(super) const SEGMENT_BYTES: u64 = 8 << 10;
@@ -127,6 +122,8 @@ pub(super) enum BackgroundStep {
     /// Asks for Apache's JSON files to be written.
     Export,
     WriteConfigFiles,
+    /// Starts or stops the services of a master.
+    Supervisor,
     Timers,
     Compaction,
     DelayLevels,
@@ -138,14 +135,7 @@ pub(super) enum BackgroundStep {
 pub(super) struct SimulatedBroker {
     pub(super) state: Arc<BrokerState>,
     pub(super) connection: SimulatedConnection,
-    /// Where due messages go; `None` on a slave that does not act for its master.
-    destination: Option<DueMessageDestination>,
-    state_log: StateLogService,
-    compaction: Arc<CompactionService>,
-    timers: Option<TimerWorkerState>,
-    levels: ScheduleWorkerState,
-    transactions: (TransactionCheckService, TransactionCheckWorkerState),
-    leases: (PopReviveService, PopReviveWorkerState),
+    pub(super) services: BackgroundServices,
     lite_expiry: LiteTopicExpiry,
     /// The store keeps only a weak reference.
     _ha: Arc<crate::replication::ha::HaService>,
@@ -224,11 +214,11 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
 }
 
 impl SimulatedBroker {
-    /// Recovers the store. A master does not deliver before [`Self::deliver_to`].
+    /// Recovers the store. A master does not deliver before [`BackgroundStep::Supervisor`].
     pub(super) fn start(environment: &Environment, volume: &Volume, role: BrokerRole) -> Self {
         let state = open_state(environment, volume, role);
-        let (compaction, ha) = (Arc::new(CompactionService::new(&state)), Arc::default());
-        broker::listen_to_store(&state, &compaction, &ha);
+        let (services, ha) = (BackgroundServices::new(&state), Arc::default());
+        broker::start_background_services(&state, &services, &ha).unwrap();
         state.node.enter(BrokerLifecyclePhase::Running);
         let connection = SimulatedConnection::open(RequestDispatcher {
             context: Arc::new(BrokerServices {
@@ -238,84 +228,43 @@ impl SimulatedBroker {
             authorizer: None,
             vip_channel: false,
         });
-        let (checks, revival) = (
-            TransactionCheckService::new(&state),
-            PopReviveService::new(&state),
-        );
-        let (check_work, revival_work) = (checks.worker_state(), revival.worker_state());
         Self {
             connection,
-            destination: None,
-            state_log: StateLogService::new(&state),
-            compaction,
-            timers: None,
-            levels: ScheduleWorkerState::default(),
-            transactions: (checks, check_work),
-            leases: (revival, revival_work),
+            services,
             lite_expiry: LiteTopicExpiry::default(),
             _ha: ha,
             state,
         }
     }
 
-    /// Begins or ends the work that only a master does, or the slave that acts for it.
-    pub(super) fn deliver_to(&mut self, destination: Option<DueMessageDestination>) {
-        self.levels = ScheduleWorkerState::default();
-        match &destination {
-            Some(destination) => self.state.timers.deliver_to(destination.clone()),
-            None => {
-                self.state.schedule.stop();
-                self.state.timers.end_delivery();
-                if let Some(work) = &mut self.timers {
-                    // That has woken the thread.
-                    self.state.timers.step(work).unwrap();
-                }
-                self.state.half_messages.invalidate();
-            }
-        }
-        self.destination = destination;
-    }
-
     /// Returns whether the thread would go on at once.
     pub(super) fn step(&mut self, step: BackgroundStep) -> bool {
-        use DueMessageDestination::{OtherMasters, OwnLog};
-        let state = &self.state;
-        match (step, &self.destination) {
-            (BackgroundStep::Store(step), _) => state.store.step(step),
-            (BackgroundStep::StateLog, _) => state.state_log.tick(),
-            (BackgroundStep::LiteExpiry, _) => self.lite_expiry.step(state),
-            (BackgroundStep::Export, _) => self.state_log.export(),
-            (BackgroundStep::WriteConfigFiles, _) => assert!(state.metadata.config_writer.flush()),
-            (BackgroundStep::Compaction, _) => self.compaction.step(&|| false),
-            (BackgroundStep::Timers, _) => {
-                let timers = &state.timers;
-                let work = self.timers.get_or_insert_with(|| timers.open().unwrap());
-                return timers.step(work).unwrap() == TimerThreadNextStep::Again;
-            }
-            (BackgroundStep::DelayLevels, Some(destination)) => {
-                return state.schedule.step(&mut self.levels, destination).0;
-            }
-            (BackgroundStep::Transactions, Some(OwnLog)) => {
-                self.transactions.0.step(&mut self.transactions.1).unwrap();
-            }
-            (BackgroundStep::Transactions, Some(OtherMasters(others))) => {
-                self.transactions.0.escape_step(&**others).unwrap().unwrap();
-            }
-            (BackgroundStep::Leases, Some(OwnLog)) => {
-                self.leases.0.step(&mut self.leases.1).unwrap();
-            }
-            (
-                BackgroundStep::DelayLevels | BackgroundStep::Transactions | BackgroundStep::Leases,
-                _,
-            ) => {}
+        let (state, services) = (&self.state, &self.services);
+        let mut next = None;
+        match step {
+            BackgroundStep::Store(step) => state.store.step(step),
+            BackgroundStep::WriteConfigFiles => assert!(state.metadata.config_writer.flush()),
+            // The model follows the three parts of the state log's step separately.
+            BackgroundStep::StateLog => state.state_log.tick(),
+            BackgroundStep::LiteExpiry => self.lite_expiry.step(state),
+            BackgroundStep::Export => state_log::export(state),
+            BackgroundStep::Supervisor => next = services.supervisor.step(),
+            BackgroundStep::Compaction => next = services.compaction.step(),
+            BackgroundStep::Timers => next = services.timers.step(),
+            BackgroundStep::DelayLevels => next = services.master.delay_levels.step(),
+            BackgroundStep::Transactions => next = services.master.transactions.step(),
+            BackgroundStep::Leases => next = services.master.leases.step(),
         }
-        false
+        assert!(
+            !matches!(next, Some(NextStep::Retry(_))),
+            "{step:?} has failed"
+        );
+        next == Some(NextStep::Again)
     }
 
     /// Saves everything, as before an orderly stop.
     pub(super) fn close(&mut self) {
-        self.deliver_to(None);
-        self.state_log.stop();
+        self.services.stop(|| {});
         self.state.metadata.config_writer.stop();
         self.state.store.shutdown();
     }

@@ -20,6 +20,7 @@ use broker_core::BrokerState;
 use broker_core::client::ClientSession;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
+use broker_core::service::{NextStep, Service, ServiceSignal};
 use broker_core::transaction::{
     FinishHalfMessageOutcome, HalfMessageOffsets, HalfMessageTableLoader, TransactionOffsets,
     TransactionQueueEnds,
@@ -37,7 +38,6 @@ use crate::append::half_message::{
     HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states,
 };
 use crate::authorization::{Authorizer, Principal, published};
-use crate::worker::ServiceThread;
 
 /// The consumer group that commits the offsets of both queues.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
@@ -87,7 +87,6 @@ pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
 /// Asks producers for their decisions while this broker is the master.
 pub(crate) struct TransactionCheckService {
     state: Arc<BrokerState>,
-    worker: ServiceThread,
 }
 
 /// A half message that must not be checked before a time, in milliseconds since 1970.
@@ -100,67 +99,71 @@ struct TransactionCheckImmunity {
 type CheckImmuneHalfMessages = HashMap<i64, TransactionCheckImmunity>;
 
 /// What the thread keeps between two calls of [`TransactionCheckService::step`].
-pub(crate) struct TransactionCheckWorkerState {
+struct TransactionCheckWorkerState {
     immune: CheckImmuneHalfMessages,
     /// When producers were last asked, on the monotonic clock.
     last_round: Duration,
+    /// On an acting master: no other master has taken a message in the last step.
+    is_escape_failing: bool,
+}
+
+/// The running service.
+struct TransactionCheckWorker {
+    checks: TransactionCheckService,
+    destination: DueMessageDestination,
+    work: TransactionCheckWorkerState,
+}
+
+impl Service for TransactionCheckWorker {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        self.checks.state.half_messages.signal()
+    }
+
+    fn step(&mut self) -> NextStep {
+        match &self.destination {
+            DueMessageDestination::OwnLog => self.checks.step(&mut self.work),
+            DueMessageDestination::OtherMasters(others) => self
+                .checks
+                .escape_step(&**others, &mut self.work.is_escape_failing),
+        }
+    }
+
+    /// Another broker is now responsible for the half messages.
+    fn finish(&mut self) {
+        self.checks.state.half_messages.invalidate();
+    }
 }
 
 impl TransactionCheckService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            worker: ServiceThread::new("transactions"),
         }
     }
 
-    pub(crate) fn start(self: &Arc<Self>, target: DueMessageDestination) -> std::io::Result<()> {
-        let check = Arc::clone(self);
-        self.worker.start(move || match target {
-            DueMessageDestination::OwnLog => check.run(),
-            DueMessageDestination::OtherMasters(others) => check.escape(&*others),
-        })
-    }
-
-    /// Stops the thread and waits for it. Clears the table of half messages, because another broker
-    /// is now responsible for them.
-    pub(crate) fn stop(&self) {
-        if self.worker.stop(|| self.state.half_messages.wake()) {
-            self.state.half_messages.invalidate();
+    pub(crate) fn service(self, destination: DueMessageDestination) -> impl Service {
+        let work = TransactionCheckWorkerState {
+            immune: CheckImmuneHalfMessages::new(),
+            last_round: self.state.node.clock.monotonic(),
+            is_escape_failing: false,
+        };
+        TransactionCheckWorker {
+            checks: self,
+            destination,
+            work,
         }
     }
 
     fn is_stopped(&self) -> bool {
-        self.worker.is_stopped()
+        self.state.half_messages.signal().is_stopped()
     }
 
-    fn run(&self) {
-        let table = &self.state.half_messages;
-        let mut work = self.worker_state();
-        while !self.is_stopped() {
-            match self.step(&mut work) {
-                Some(pause) => table.wait_invalidated(self.worker.stopped(), pause),
-                None => std::thread::park_timeout(RETRY_AFTER),
-            }
-        }
-    }
-
-    /// The state for the first [`Self::step`] of a master.
-    pub(crate) fn worker_state(&self) -> TransactionCheckWorkerState {
-        TransactionCheckWorkerState {
-            immune: CheckImmuneHalfMessages::new(),
-            last_round: self.state.node.clock.monotonic(),
-        }
-    }
-
-    /// One pass of the thread. Returns the pause until the next one, or `None` if the half messages
-    /// cannot be read yet.
-    pub(crate) fn step(&self, work: &mut TransactionCheckWorkerState) -> Option<Duration> {
+    fn step(&self, work: &mut TransactionCheckWorkerState) -> NextStep {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
             // A slave may have handed the open transactions to another master.
-            return None;
+            return NextStep::Retry(RETRY_AFTER);
         }
         if !table.is_loaded() {
             work.immune.clear();
@@ -169,7 +172,7 @@ impl TransactionCheckService {
             let (store, acks) = (&self.state.store, &self.state.acks);
             let is_complete = self.state.wait_written(store.appended(), acks.epoch());
             if !is_complete || !self.take_over_from_rocksdb() || !self.read_queues() {
-                return None;
+                return NextStep::Retry(RETRY_AFTER);
             }
         }
         let interval = self.state.node.config().transaction_check_interval;
@@ -187,7 +190,7 @@ impl TransactionCheckService {
         }
         self.advance();
         let rest = (work.last_round + interval).saturating_sub(clock.monotonic());
-        Some(rest.min(ADVANCE_INTERVAL))
+        NextStep::After(rest.min(ADVANCE_INTERVAL))
     }
 
     /// Reads the states of the half messages from the two queues. Returns false if that was
@@ -529,7 +532,10 @@ impl TransactionCheckService {
             }
         }
         if asked > 0 {
-            std::thread::park_timeout(PAUSE_PER_CHECK * asked);
+            self.state
+                .half_messages
+                .signal()
+                .sleep(PAUSE_PER_CHECK * asked);
         }
         Ok(())
     }

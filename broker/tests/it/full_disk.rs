@@ -135,7 +135,7 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     // A first delivery shows that the thread has started.
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
     rig.admin.until_pulled("G", "T", 0, 0).await;
-    state.schedule.stop();
+    rig.broker.master_services().stop();
     rig.admin.produce("T", 1, "old", "DELAY\u{1}2\u{2}").await;
     fill_a_file(&rig).await;
     rig.admin.produce("T", 2, "new", "DELAY\u{1}1\u{2}").await;
@@ -144,9 +144,9 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     until_producers_are_refused(&rig).await;
     eventually("both are due", async || state.node.clock.now_ms() > due).await;
     // Level 1 is tried before level 2.
-    state
-        .schedule
-        .start(broker_core::delay::delivery::DueMessageDestination::OwnLog)
+    rig.broker
+        .master_services()
+        .start(&broker_core::delay::delivery::DueMessageDestination::OwnLog)
         .unwrap();
     rig.admin.until_pulled("G", "T", 1, 0).await;
     assert_eq!(state.store.max_offset("T", 2), 0);

@@ -311,7 +311,7 @@ async fn a_message_comes_again_until_it_is_a_dead_letter_of_its_group_alone() {
     produce(&rig, &["a1"]).await;
     let later = || async {
         clock.set_forward(LEASE);
-        rig.broker.state.leases.wake_reviver();
+        rig.broker.state.leases.signal().wake();
     };
     for _ in 0..3 {
         let suspend = [("invisibleTime", "3600000"), ("suspend", "true")];
@@ -530,7 +530,7 @@ async fn subscriptions_outlast_a_restart_but_not_their_client() {
     eventually("the subscriptions expire", async || {
         // The thread that has read the leases may only now give the clients their whole time.
         clock.freeze(Duration::from_hours(25));
-        rig.broker.state.leases.wake_reviver();
+        rig.broker.state.leases.signal().wake();
         rig.broker.state.lite.is_empty()
     })
     .await;

@@ -196,7 +196,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
         acknowledge(&rig.admin, "G", message).await;
     }
     eventually("the copies to be safe", async || {
-        rig.broker.state.leases.wake_reviver();
+        rig.broker.state.leases.signal().wake();
         let offsets = &rig.broker.state.metadata.offsets;
         offsets.query("G", "T", 0) == Some(3) && offsets.query("G", "T", 1) == Some(3)
     })
@@ -230,7 +230,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     // Now it is in the retry topic of this group and topic.
     clock.set_forward(MINUTE);
     eventually("the copy to be safe", async || {
-        rig.broker.state.leases.wake_reviver();
+        rig.broker.state.leases.signal().wake();
         rig.broker.state.metadata.offsets.query("G", "T", 0) == Some(2)
     })
     .await;
@@ -798,7 +798,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
         .await;
     eventually("the retry for pulls", async || {
         leap();
-        broker.state.leases.wake_reviver();
+        broker.state.leases.signal().wake();
         end("%RETRY%G") == 1
     })
     .await;
@@ -818,7 +818,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     while again.is_empty() {
         let poll = pop(&client, "G", "1", "500").await;
         leap();
-        broker.state.leases.wake_reviver();
+        broker.state.leases.signal().wake();
         again = poll;
     }
     assert_eq!((bodies(&again), again[0].times), (vec!["popped"], 1));

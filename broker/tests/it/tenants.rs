@@ -253,7 +253,7 @@ impl TenantBroker {
         })
         .await;
         eventually("its retry is safe", async || {
-            state.leases.wake_reviver();
+            state.leases.signal().wake();
             state.metadata.offsets.query(GROUP, TOPIC, 0) == Some(1)
         })
         .await;

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use protocol::message::{MessageRecordView, property, remove_property, set_property, tags_code};
@@ -21,9 +22,9 @@ pub(super) const BATCH_MESSAGES: usize = 1024;
 /// Limit of bytes that are delivered at once; far below the size of the tail ring.
 pub(super) const BATCH_BYTES: usize = 1024 * 1024;
 /// Pause after a message could not be stored (upstream `DELAY_FOR_A_PERIOD`).
-const RETRY_AFTER_MS: i64 = 10_000;
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(10_000);
 /// The same if the log was only busy.
-const BUSY_RETRY_AFTER_MS: i64 = 20;
+const BUSY_RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Properties that would delay a message again on the broker that it is sent to, or that belong to
 /// the place where it waited.
@@ -83,10 +84,10 @@ pub enum DueMessageDeliveryError {
 }
 
 impl DueMessageDeliveryError {
-    pub(super) fn retry_delay_ms(&self) -> i64 {
+    pub(super) fn retry_delay(&self) -> Duration {
         match self {
-            Self::Busy(_) => BUSY_RETRY_AFTER_MS,
-            Self::Later(_) | Self::Unusable(_) => RETRY_AFTER_MS,
+            Self::Busy(_) => BUSY_RETRY_AFTER,
+            Self::Later(_) | Self::Unusable(_) => RETRY_AFTER,
         }
     }
 }

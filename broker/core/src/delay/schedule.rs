@@ -20,10 +20,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
 use protocol::message::{MAX_PROPERTIES, MessageRecordView};
 use store::{Clock, DiskReservePriority, MessageArrival, MessageStore};
@@ -36,11 +35,9 @@ use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::offset::push_integer_map;
 use crate::metadata::topic::SCHEDULE_TOPIC;
+use crate::service::{CLOCK_CHECK_INTERVAL, NextStep, Service, ServiceSignal};
 use crate::state_log::DeliveryProgress;
 
-/// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
-/// be changed while the thread sleeps.
-const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
 /// Smaller differences are not corrected. A message may be slightly newer than the last reading of
 /// the clock.
 const SMALL_STEP_MS: i64 = 1_000;
@@ -113,9 +110,7 @@ pub struct ScheduleMessageService {
     /// Messages below this position become timer messages.
     expiring_until: AtomicU64,
     delivered: Mutex<DelayLevelProgress>,
-    signal: Mutex<ScheduleThreadSignal>,
-    changed: Condvar,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    signal: Arc<ServiceSignal>,
 }
 
 #[derive(Debug, Default)]
@@ -140,15 +135,34 @@ struct DelayLevelProgress {
     checkpoint: Option<(u64, String)>,
 }
 
-#[derive(Debug, Default)]
-struct ScheduleThreadSignal {
-    arrived: bool,
-    stopped: bool,
+struct DelayLevelDelivery {
+    schedule: Arc<ScheduleMessageService>,
+    destination: DueMessageDestination,
+    work: ScheduleWorkerState,
+}
+
+impl Service for DelayLevelDelivery {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.schedule.signal
+    }
+
+    fn step(&mut self) -> NextStep {
+        self.schedule.step(&mut self.work, &self.destination)
+    }
+
+    fn finish(&mut self) {
+        let schedule = &self.schedule;
+        let end = schedule.delivered.lock().end;
+        if schedule.store.flushed() >= end || schedule.store.wait_flushed(end, FLUSH_TIMEOUT) {
+            schedule.take_checkpoint();
+            schedule.save_checkpoint();
+        }
+    }
 }
 
 /// What the thread keeps between two calls of [`ScheduleMessageService::step`].
 #[derive(Debug, Default)]
-pub struct ScheduleWorkerState {
+struct ScheduleWorkerState {
     /// While the clock is in a level's range, its first message is not due, or the level pauses
     /// after a failure.
     resting: BTreeMap<i32, Range<i64>>,
@@ -165,17 +179,6 @@ struct DelayedMessageRef {
     place: (u64, u32),
     /// `TIMER_OUT_MS`, if it is not due yet.
     timer_slot: Option<i64>,
-}
-
-/// The next step for a level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DelayLevelNextStep {
-    /// No message is waiting.
-    Idle,
-    /// The first message is due at this time, or the level may be tried again then.
-    At(i64),
-    /// A batch was delivered, and there may be more.
-    Again,
 }
 
 /// A level has messages that are due later than its whole delay from now. So the clock was set back
@@ -216,9 +219,7 @@ impl ScheduleMessageService {
                 version: wrapper.data_version.unwrap_or_default(),
                 ..DelayLevelProgress::default()
             }),
-            signal: Mutex::default(),
-            changed: Condvar::new(),
-            thread: Mutex::new(None),
+            signal: Arc::default(),
         })
     }
 
@@ -261,34 +262,12 @@ impl ScheduleMessageService {
         corrected
     }
 
-    /// Starts the delivery. Call [`Self::stop`] when another broker becomes responsible.
-    pub fn start(self: &Arc<Self>, target: DueMessageDestination) -> std::io::Result<()> {
-        let mut thread = self.thread.lock();
-        if thread.is_none() {
-            *self.signal.lock() = ScheduleThreadSignal::default();
-            let service = Arc::clone(self);
-            *thread = Some(
-                std::thread::Builder::new()
-                    .name("delay-levels".to_owned())
-                    .spawn(move || service.run(&target))?,
-            );
-        }
-        Ok(())
-    }
-
-    /// Stops the delivery and saves the offsets.
-    pub fn stop(&self) {
-        self.signal.lock().stopped = true;
-        self.changed.notify_all();
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the thread of the delay levels panicked");
-        }
-        let end = self.delivered.lock().end;
-        if self.store.flushed() >= end || self.store.wait_flushed(end, FLUSH_TIMEOUT) {
-            self.take_checkpoint();
-            self.save_checkpoint();
+    /// The service that delivers to this destination, and saves the offsets when it stops.
+    pub fn service(self: &Arc<Self>, destination: DueMessageDestination) -> impl Service + use<> {
+        DelayLevelDelivery {
+            schedule: Arc::clone(self),
+            destination,
+            work: ScheduleWorkerState::default(),
         }
     }
 
@@ -298,13 +277,8 @@ impl ScheduleMessageService {
             .iter()
             .any(|arrival| arrival.queue.topic() == SCHEDULE_TOPIC)
         {
-            self.wake();
+            self.signal.wake();
         }
-    }
-
-    fn wake(&self) {
-        self.signal.lock().arrived = true;
-        self.changed.notify_all();
     }
 
     /// Whether retention may delete the oldest part of the log, which ends here: its messages are
@@ -328,7 +302,7 @@ impl ScheduleMessageService {
         let priority = DiskReservePriority::Essential;
         if self.store.check_writable(priority, || bytes).is_ok() {
             self.expiring_until.store(log_end, Ordering::Relaxed);
-            self.wake();
+            self.signal.wake();
         }
         false
     }
@@ -476,24 +450,8 @@ impl ScheduleMessageService {
         delivered.dirty = true;
     }
 
-    fn run(&self, target: &DueMessageDestination) {
-        tracing::debug!(levels = self.levels.max(), "delivering delayed messages");
-        let mut work = ScheduleWorkerState::default();
-        loop {
-            let (again, next) = self.step(&mut work, target);
-            if self.wait(again, next) {
-                return;
-            }
-        }
-    }
-
-    /// One round of the thread: delivers a batch of each level and saves the offsets. Returns
-    /// whether more messages may be due, and the time of the next round.
-    pub fn step(
-        &self,
-        work: &mut ScheduleWorkerState,
-        target: &DueMessageDestination,
-    ) -> (bool, Option<i64>) {
+    /// Delivers a batch of each level and saves the offsets.
+    fn step(&self, work: &mut ScheduleWorkerState, target: &DueMessageDestination) -> NextStep {
         let ScheduleWorkerState {
             resting,
             set_back,
@@ -517,14 +475,13 @@ impl ScheduleMessageService {
             }
             resting.remove(&level);
             match self.deliver_level(level, now, set_back, target) {
-                Ok(DelayLevelNextStep::Idle) => {}
-                Ok(DelayLevelNextStep::At(at)) => {
+                Ok(NextStep::At(at)) => {
                     resting.insert(level, now..at);
                 }
-                Ok(DelayLevelNextStep::Again) => again = true,
+                Ok(next) => again |= next == NextStep::Again,
                 Err(failure) => {
                     tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
-                    resting.insert(level, now..now + failure.retry_delay_ms());
+                    resting.insert(level, now..now + millis(failure.retry_delay()));
                 }
             }
         }
@@ -542,29 +499,15 @@ impl ScheduleMessageService {
             let is_dirty = self.delivered.lock().dirty;
             is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic)))
         };
-        let next = resting.values().map(|range| range.end).chain(save_at).min();
-        (again, next)
-    }
-
-    /// Sleeps until `next`, until a delayed message arrives, or until the stop. Returns true for
-    /// the stop.
-    fn wait(&self, again: bool, next: Option<i64>) -> bool {
-        let mut signal = self.signal.lock();
-        while !again && !signal.arrived && !signal.stopped {
-            match next.map(|next| next - self.clock.now_ms()) {
-                Some(rest) if rest <= 0 => break,
-                Some(rest) => {
-                    let rest =
-                        Duration::from_millis(rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs());
-                    if self.changed.wait_for(&mut signal, rest).timed_out() {
-                        break;
-                    }
-                }
-                None => self.changed.wait(&mut signal),
+        match resting.values().map(|range| range.end).chain(save_at).min() {
+            _ if again => NextStep::Again,
+            // Not `At`, because a step has to notice when the clock is set back.
+            Some(at) => {
+                let rest = u64::try_from(at - self.clock.now_ms()).unwrap_or(0);
+                NextStep::After(Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL))
             }
+            None => NextStep::Idle,
         }
-        signal.arrived = false;
-        signal.stopped
     }
 
     /// Delivers the due messages of a level, at most one batch.
@@ -574,10 +517,10 @@ impl ScheduleMessageService {
         now: i64,
         set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<DelayLevelNextStep, DueMessageDeliveryError> {
+    ) -> Result<NextStep, DueMessageDeliveryError> {
         let queue_id = queue_of_level(level);
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
-            return Ok(DelayLevelNextStep::Idle);
+            return Ok(NextStep::Idle);
         };
         let (mut offset, generation) = {
             let delivered = self.delivered.lock();
@@ -593,9 +536,9 @@ impl ScheduleMessageService {
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
         let mut due: Vec<DelayedMessageRef> = Vec::new();
         let mut next = if units.is_empty() {
-            DelayLevelNextStep::Idle
+            NextStep::Idle
         } else {
-            DelayLevelNextStep::Again
+            NextStep::Again
         };
         for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
             let due_at =
@@ -606,12 +549,12 @@ impl ScheduleMessageService {
             let timer_slot = (is_early && is_own_log).then(|| self.timer_slot(place.0, due_at));
             let timer_slot = timer_slot.flatten();
             if is_early && timer_slot.is_none() {
-                next = DelayLevelNextStep::At(due_at);
+                next = NextStep::At(due_at);
                 break;
             }
             if !self.store.is_visible(place.0, place.1) {
                 // It is in its queue, but not visible yet. Its arrival will wake this thread.
-                next = DelayLevelNextStep::Idle;
+                next = NextStep::Idle;
                 break;
             }
             due.push(DelayedMessageRef { place, timer_slot });
@@ -622,16 +565,16 @@ impl ScheduleMessageService {
         let fit = batch_len(due.iter().map(|message| message.place.1));
         if fit < due.len() {
             due.truncate(fit);
-            next = DelayLevelNextStep::Again;
+            next = NextStep::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
         let progress = DeliveryProgress::of_levels([(level, offset + count)]);
         let end = self.deliver(&due, &progress, target)?;
         self.advance(level, offset + count, end, generation);
-        Ok(if matches!(next, DelayLevelNextStep::At(_)) {
+        Ok(if matches!(next, NextStep::At(_)) {
             next
         } else {
-            DelayLevelNextStep::Again
+            NextStep::Again
         })
     }
 

@@ -15,10 +15,9 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use protocol::message::{
     MessageRecordView, find_property, java_string_hash, property, remove_property, set_property,
@@ -32,13 +31,11 @@ use store::{
 
 use super::delivery::{
     BATCH_MESSAGES, DueMessage, DueMessageDeliverer, DueMessageDeliveryError,
-    DueMessageDestination, batch_len,
+    DueMessageDestination, RETRY_AFTER, batch_len,
 };
+use crate::service::{NextStep, Service, ServiceSignal};
 use crate::state_log::DeliveryProgress;
 
-/// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
-/// be changed while the thread sleeps.
-const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
 /// If the clock is set back by less than this, nothing has to be corrected.
 const SMALL_STEP_MS: i64 = 2_000;
 /// The clock of a slave may be ahead by this much.
@@ -86,18 +83,15 @@ pub struct TimerMessageService {
     index: Mutex<Option<TimerIndex>>,
     /// The progress that is visible to consumers: the response to request 60.
     progress: Mutex<TimerProgress>,
-    signal: Mutex<TimerThreadSignal>,
-    changed: Condvar,
+    inbox: Mutex<TimerInbox>,
+    signal: Arc<ServiceSignal>,
     /// Locked while a batch is delivered.
     delivering: Mutex<()>,
-    thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// What other threads have for the next step.
 #[derive(Default)]
-struct TimerThreadSignal {
-    /// A field below was changed, or a timer message arrived.
-    woken: bool,
-    stopped: bool,
+struct TimerInbox {
     /// Where this broker delivers to; None if another one delivers.
     target: Option<DueMessageDestination>,
     /// Delivered messages that are not visible yet may have been lost.
@@ -171,15 +165,43 @@ impl PeerTimerProgress {
     }
 }
 
-/// The next step of the thread.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TimerThreadNextStep {
-    /// It waits until it is woken.
-    Idle,
-    /// It waits until this time at most.
-    At(i64),
-    /// It goes on at once.
-    Again,
+struct TimerDelivery {
+    timers: Arc<TimerMessageService>,
+    /// `None` until the index is open.
+    work: Option<TimerWorkerState>,
+}
+
+impl Service for TimerDelivery {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.timers.signal
+    }
+
+    fn step(&mut self) -> NextStep {
+        let work = match &mut self.work {
+            Some(work) => work,
+            None => match self.timers.open() {
+                Ok(work) => self.work.insert(work),
+                Err(error) => {
+                    tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
+                    return NextStep::Retry(RETRY_AFTER);
+                }
+            },
+        };
+        self.timers.step(work).unwrap_or_else(|failure| {
+            if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
+                tracing::warn!(%failure, "cannot deliver timer messages; will try again");
+            }
+            NextStep::Retry(failure.retry_delay())
+        })
+    }
+
+    fn finish(&mut self) {
+        if let Some(work) = self.work.take()
+            && let Err(error) = self.timers.close(work)
+        {
+            tracing::error!(%error, "the progress of timer messages could not be saved: some may be delivered again");
+        }
+    }
 }
 
 impl TimerMessageService {
@@ -198,10 +220,9 @@ impl TimerMessageService {
             settings,
             index: Mutex::new(None),
             progress: Mutex::default(),
-            signal: Mutex::default(),
-            changed: Condvar::new(),
+            inbox: Mutex::default(),
+            signal: Arc::default(),
             delivering: Mutex::new(()),
-            thread: Mutex::new(None),
         }
     }
 
@@ -209,15 +230,13 @@ impl TimerMessageService {
         &self.settings
     }
 
-    /// Starts the thread. It is needed on masters and slaves.
-    pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
-        let mut thread = self.thread.lock();
-        if thread.is_none() && self.settings.enabled {
-            let service = Arc::clone(self);
-            let builder = std::thread::Builder::new().name("timers".to_owned());
-            *thread = Some(builder.spawn(move || service.run())?);
+    /// The service, for masters and slaves. When it stops, it stores the progress, also in the files
+    /// for Apache's broker.
+    pub fn service(self: &Arc<Self>) -> impl Service + use<> {
+        TimerDelivery {
+            timers: Arc::clone(self),
+            work: None,
         }
-        Ok(())
     }
 
     /// Moves progress that is beyond the end of the timer topic back to that end. This happens if
@@ -229,43 +248,30 @@ impl TimerMessageService {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended(),
         };
-        self.wake(|signal| signal.begins_at = Some(end));
+        self.wake(|inbox| inbox.begins_at = Some(end));
     }
 
     /// Begins the delivery.
     pub fn deliver_to(&self, target: DueMessageDestination) {
-        self.wake(|signal| signal.target = Some(target));
+        self.wake(|inbox| inbox.target = Some(target));
     }
 
     /// Ends the delivery. When it returns, nothing more will be delivered.
     pub fn end_delivery(&self) {
-        self.wake(|signal| signal.target = None);
+        self.wake(|inbox| inbox.target = None);
         drop(self.delivering.lock());
     }
 
-    fn wake(&self, tell: impl FnOnce(&mut TimerThreadSignal)) {
-        let mut signal = self.signal.lock();
-        tell(&mut signal);
-        signal.woken = true;
-        drop(signal);
-        self.changed.notify_all();
-    }
-
-    /// Ends the thread, and stores the progress, also in the files for Apache's broker.
-    pub fn stop(&self) {
-        self.wake(|signal| signal.stopped = true);
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the thread of the timer messages panicked");
-        }
+    fn wake(&self, change: impl FnOnce(&mut TimerInbox)) {
+        change(&mut self.inbox.lock());
+        self.signal.wake();
     }
 
     /// Must be called with each batch of new records. Wakes the thread if one of them is a timer
     /// message.
     pub fn on_messages_arrived(&self, arrivals: &[MessageArrival]) {
         if arrivals.iter().any(|one| one.queue.topic() == TIMER_TOPIC) {
-            self.wake(|_| {});
+            self.signal.wake();
         }
     }
 
@@ -277,16 +283,16 @@ impl TimerMessageService {
         if !heard.from_master && heard.progress.read_time_ms > latest {
             return;
         }
-        self.wake(|signal| match signal.heard {
+        self.wake(|inbox| match inbox.heard {
             Some(known) if heard.is_behind(&known.progress) => {}
-            _ => signal.heard = Some(heard),
+            _ => inbox.heard = Some(heard),
         });
     }
 
     /// Must be called if the newest records may be lost together with a leader. Messages that are
     /// not visible yet will be delivered again.
     pub fn roll_back(&self) {
-        self.wake(|signal| signal.in_doubt = true);
+        self.wake(|inbox| inbox.in_doubt = true);
     }
 
     /// Whether no timer message waits in this part of the log. If one does, the master copies it to
@@ -323,7 +329,7 @@ impl TimerMessageService {
         }
         // Copies are made only between two slots.
         self.delivery.blocks_retention(log.end);
-        self.wake(|signal| signal.expiring = Some(log));
+        self.wake(|inbox| inbox.expiring = Some(log));
         false
     }
 
@@ -457,74 +463,13 @@ impl TimerMessageService {
         Some(all.to_string())
     }
 
-    fn run(&self) {
-        let mut work = loop {
-            match self.open() {
-                Ok(work) => break work,
-                Err(error) => {
-                    tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
-                    if self.back_off(&DueMessageDeliveryError::Later(String::new())) {
-                        return;
-                    }
-                }
-            }
-        };
-        loop {
-            let stopped = match self.step(&mut work) {
-                Ok(next) => self.wait(next),
-                Err(failure) => {
-                    if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
-                        tracing::warn!(%failure, "cannot deliver timer messages; will try again");
-                    }
-                    self.back_off(&failure)
-                }
-            };
-            if stopped {
-                break;
-            }
-        }
-        if let Err(error) = self.close(work) {
-            tracing::error!(%error, "the progress of timer messages could not be saved: some may be delivered again");
-        }
-    }
-
-    /// Sleeps until the given time or until it is woken. Returns whether the thread must end.
-    fn wait(&self, next: TimerThreadNextStep) -> bool {
-        let mut signal = self.signal.lock();
-        while next != TimerThreadNextStep::Again && !signal.woken {
-            match next {
-                TimerThreadNextStep::At(at) => match at - self.clock.now_ms() {
-                    rest if rest <= 0 => break,
-                    rest => {
-                        let rest = rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs();
-                        self.changed
-                            .wait_for(&mut signal, Duration::from_millis(rest));
-                    }
-                },
-                TimerThreadNextStep::Idle | TimerThreadNextStep::Again => {
-                    self.changed.wait(&mut signal)
-                }
-            }
-        }
-        signal.woken = false;
-        signal.stopped
-    }
-
-    /// Pauses after a failure, even if messages arrive. Returns whether the thread must end.
-    fn back_off(&self, failure: &DueMessageDeliveryError) -> bool {
-        let until = Instant::now() + Duration::from_millis(failure.retry_delay_ms().unsigned_abs());
-        let mut signal = self.signal.lock();
-        while !signal.stopped && !self.changed.wait_until(&mut signal, until).timed_out() {}
-        signal.stopped
-    }
-
     fn record(&self, phy_offset: u64) -> Option<TimerIndexEntry> {
         let record = self.store.record_at_known(phy_offset)?;
         TimerIndexEntry::from_record(&record).map(|(unit, _)| unit)
     }
 
     /// Continues where this broker or Apache's broker stopped.
-    pub fn open(&self) -> std::io::Result<TimerWorkerState> {
+    fn open(&self) -> std::io::Result<TimerWorkerState> {
         let power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
         let upstream = UpstreamTimerFiles::new(&self.root);
         let checkpoint = upstream.checkpoint()?;
@@ -606,22 +551,19 @@ impl TimerMessageService {
     }
 
     /// One step of all tasks of the thread.
-    pub fn step(
-        &self,
-        work: &mut TimerWorkerState,
-    ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
+    fn step(&self, work: &mut TimerWorkerState) -> Result<NextStep, DueMessageDeliveryError> {
         let (target, in_doubt, heard, expiring, begins_at) = {
-            let mut signal = self.signal.lock();
-            if signal.target.is_none() || signal.begins_at.is_some() {
+            let mut inbox = self.inbox.lock();
+            if inbox.target.is_none() || inbox.begins_at.is_some() {
                 // The delivery has ended, even if it has begun again since.
                 work.target = None;
             }
             (
-                signal.target.clone(),
-                std::mem::take(&mut signal.in_doubt),
-                signal.heard.take_if(|_| work.target.is_none()),
-                signal.expiring.take(),
-                signal.begins_at.take(),
+                inbox.target.clone(),
+                std::mem::take(&mut inbox.in_doubt),
+                inbox.heard.take_if(|_| work.target.is_none()),
+                inbox.expiring.take(),
+                inbox.begins_at.take(),
             )
         };
         self.check_index(work)?;
@@ -653,8 +595,8 @@ impl TimerMessageService {
         let is_master = matches!(target, Some(DueMessageDestination::OwnLog));
         work.target = target;
         let _delivering = delivers.then(|| self.delivering.lock());
-        if delivers && self.signal.lock().target.is_none() {
-            return Ok(TimerThreadNextStep::Again);
+        if delivers && self.inbox.lock().target.is_none() {
+            return Ok(NextStep::Again);
         }
         let now = self.clock.now_ms();
         if delivers && now + SMALL_STEP_MS < work.progress.read_time_ms {
@@ -664,7 +606,7 @@ impl TimerMessageService {
         let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
         let (horizon, complete_until) = *work.horizon.get_or_insert((end, now));
         let more = self.index_arrivals(work, now)?;
-        let mut next = TimerThreadNextStep::Idle;
+        let mut next = NextStep::Idle;
         // Otherwise the arrival of the missing records wakes this thread.
         if work.cursor.max(min) >= horizon.min(end) {
             work.horizon = None;
@@ -676,7 +618,7 @@ impl TimerMessageService {
             self.delivery.note_progress(&work.to_log(work.progress));
         }
         if more {
-            next = TimerThreadNextStep::Again;
+            next = NextStep::Again;
         }
         // A slot that is being delivered must not be changed, and earlier copies must be in the
         // index first.
@@ -690,15 +632,15 @@ impl TimerMessageService {
             }
             if !work.to_copy.is_empty() {
                 self.copy_batch(work)?;
-                next = TimerThreadNextStep::Again;
+                next = NextStep::Again;
             }
         }
         if let Some(sync_at) = self.save(work)? {
             let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
             next = match next {
-                TimerThreadNextStep::Idle => TimerThreadNextStep::At(sync_at),
-                TimerThreadNextStep::At(at) => TimerThreadNextStep::At(at.min(sync_at)),
-                TimerThreadNextStep::Again => TimerThreadNextStep::Again,
+                NextStep::Idle => NextStep::At(sync_at),
+                NextStep::At(at) => NextStep::At(at.min(sync_at)),
+                sooner => sooner,
             };
         }
         Ok(next)
@@ -972,7 +914,7 @@ impl TimerMessageService {
         complete_until: i64,
         now: i64,
         target: &DueMessageDestination,
-    ) -> Result<TimerThreadNextStep, DueMessageDeliveryError> {
+    ) -> Result<NextStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
         let until = complete_until - precision;
@@ -982,9 +924,7 @@ impl TimerMessageService {
                 Some((due_ms, units)) => self.open_slot(due_ms, units, &work.progress),
                 None => {
                     let next = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(next.map_or(TimerThreadNextStep::Idle, |next| {
-                        TimerThreadNextStep::At(next + precision)
-                    }));
+                    return Ok(next.map_or(NextStep::Idle, |next| NextStep::At(next + precision)));
                 }
             },
         };
@@ -1010,7 +950,7 @@ impl TimerMessageService {
         if slot.at < slot.units.len() {
             work.slot = Some(slot);
         }
-        delivered.map(|_| TimerThreadNextStep::Again)
+        delivered.map(|_| NextStep::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
@@ -1337,7 +1277,7 @@ impl TimerCancellations {
 }
 
 /// What the thread keeps between two calls of [`TimerMessageService::step`].
-pub struct TimerWorkerState {
+struct TimerWorkerState {
     files: TimerProgressFiles,
     upstream: UpstreamTimerFiles,
     /// Includes delivered messages that are not visible yet.

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use config::broker::{BrokerConfig, BrokerRole};
 use tokio::sync::watch;
 
+use crate::service::ServiceSignal;
+
 /// The role of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -90,6 +92,7 @@ pub struct ReplicaRoleWatch {
     now: watch::Sender<Arc<ReplicaRoleState>>,
     /// [`ReplicaRoleState::role`] as an atomic, for reads in every request.
     role: AtomicU8,
+    signal: Arc<ServiceSignal>,
 }
 
 impl ReplicaRoleWatch {
@@ -98,6 +101,7 @@ impl ReplicaRoleWatch {
         Self {
             role: AtomicU8::new(first.role as u8),
             now: watch::Sender::new(Arc::new(first)),
+            signal: Arc::default(),
         }
     }
 
@@ -129,9 +133,15 @@ impl ReplicaRoleWatch {
             if changed {
                 self.role.store(next.role as u8, Ordering::Release);
                 *now = Arc::new(next);
+                self.signal.wake();
             }
             changed
         });
+    }
+
+    /// Woken by every change of the role.
+    pub fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.signal
     }
 
     /// Receives every change of the role.

@@ -20,12 +20,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use tokio::sync::watch;
 
 use self::queue::{PopBatchId, PopLeaseHolder, QueuePopLeases};
 use self::record::PopLeaseEntry;
+use crate::service::ServiceSignal;
 
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -199,7 +200,8 @@ pub struct PopLeaseTable {
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
     random: AtomicU64,
-    alarm: PopReviveAlarm,
+    alarm: Mutex<PopReviveAlarm>,
+    signal: Arc<ServiceSignal>,
 }
 
 impl Default for PopLeaseTable {
@@ -211,17 +213,19 @@ impl Default for PopLeaseTable {
             unclaimed: Mutex::default(),
             is_full: AtomicBool::new(false),
             random: AtomicU64::new(0),
-            alarm: PopReviveAlarm::default(),
+            alarm: Mutex::default(),
+            signal: Arc::default(),
         }
     }
 }
 
-/// Wakes the thread that looks after leases.
+/// When the service that revives messages has its next step.
 #[derive(Debug, Default)]
 struct PopReviveAlarm {
-    /// The time for which the thread waits, in ms since 1970; 0 if it must not wait.
-    at: Mutex<i64>,
-    changed: Condvar,
+    /// In ms since 1970.
+    at: i64,
+    /// False while the service looks for leases that have ended.
+    is_armed: bool,
 }
 
 impl PopLeaseTable {
@@ -323,7 +327,7 @@ impl PopLeaseTable {
         for topic_leases in table.values().flat_map(BTreeMap::values) {
             topic_leases.lease_queues.lock().closed = true;
         }
-        self.wake_reviver();
+        self.signal.wake();
         *generation
     }
 
@@ -412,32 +416,32 @@ impl PopLeaseTable {
         self.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Tells the thread that a lease ends at this time.
+    /// Wakes the service that revives messages.
+    pub fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.signal
+    }
+
+    /// Tells that service that a lease ends at this time.
     pub fn schedule_expiry(&self, until: i64) {
-        let mut at = self.alarm.at.lock();
-        if until < *at {
-            *at = until;
-            self.alarm.changed.notify_all();
+        let mut alarm = self.alarm.lock();
+        if until < alarm.at {
+            alarm.at = until;
+            if alarm.is_armed {
+                self.signal.wake();
+            }
         }
     }
 
-    /// Wakes the thread at once.
-    pub fn wake_reviver(&self) {
-        self.schedule_expiry(0);
-    }
-
-    /// Announces that the thread will wait until this time. Call this before looking for the next
-    /// lease that ends, so that no later change is missed.
-    pub fn set_alarm(&self, at: i64) {
-        *self.alarm.at.lock() = at;
-    }
-
-    /// Waits until the time of the alarm, but not longer than `most`.
-    pub fn wait(&self, now: i64, most: Duration) {
-        let mut at = self.alarm.at.lock();
-        let rest = Duration::from_millis(u64::try_from(*at - now).unwrap_or(0));
-        if !rest.is_zero() {
-            self.alarm.changed.wait_for(&mut at, rest.min(most));
-        }
+    /// Calls `scan`, which returns when the next lease ends. Returns that time, or an earlier one
+    /// that was scheduled meanwhile.
+    pub fn next_expiry(&self, scan: impl FnOnce() -> i64) -> i64 {
+        *self.alarm.lock() = PopReviveAlarm {
+            at: i64::MAX,
+            is_armed: false,
+        };
+        let next = scan();
+        let mut alarm = self.alarm.lock();
+        (alarm.at, alarm.is_armed) = (alarm.at.min(next), true);
+        alarm.at
     }
 }

@@ -1,15 +1,19 @@
 //! Whether this slave acts for its master: while the master of the group is gone, the slave with
 //! the smallest id sends what falls due to other masters.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+
+use crate::service::ServiceSignal;
 
 /// The state of a slave's work for its master.
 #[derive(Debug, Default)]
 pub struct ActingMasterState {
     now: Mutex<ActingMasterInner>,
     changed: Condvar,
+    signal: Arc<ServiceSignal>,
 }
 
 #[derive(Debug, Default)]
@@ -17,8 +21,6 @@ struct ActingMasterInner {
     acts: bool,
     /// When a returning master asked this slave to stop, on the monotonic clock.
     master_returned: Option<Duration>,
-    /// The thread that decides should look again.
-    woken: bool,
 }
 
 impl ActingMasterState {
@@ -51,24 +53,14 @@ impl ActingMasterState {
     pub fn end_for_master(&self, now: Duration, patience: Duration) -> bool {
         let mut state = self.now.lock();
         state.master_returned = Some(now);
-        state.woken = true;
-        self.changed.notify_all();
+        self.signal.wake();
         self.changed
             .wait_while_for(&mut state, |state| state.acts, patience);
         !state.acts
     }
 
-    /// Makes [`Self::wait`] return.
-    pub fn wake(&self) {
-        self.now.lock().woken = true;
-        self.changed.notify_all();
-    }
-
-    /// Waits for this time, or until something has changed.
-    pub fn wait(&self, most: Duration) {
-        let until = Instant::now() + most;
-        let mut state = self.now.lock();
-        while !state.woken && !self.changed.wait_until(&mut state, until).timed_out() {}
-        state.woken = false;
+    /// Woken when a master returns.
+    pub fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.signal
     }
 }

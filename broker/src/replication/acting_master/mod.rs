@@ -12,7 +12,6 @@
 mod rule;
 mod sender;
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,15 +19,15 @@ use admin::AdminClient;
 use broker_core::BrokerState;
 use broker_core::delay::delivery::DueMessageDestination;
 use broker_core::node::role::ReplicaRole;
+use broker_core::service::{NextStep, Service, ServiceSignal};
 use remoting::RemotingClient;
 
 use self::rule::{
     ActingMasterDecision, ActingMasterInputs, BrokerGroupMembers, MasterAbsenceTracker,
 };
 use self::sender::EscapeSender;
-use crate::master_services::MasterOnlyServices;
+use crate::master_services::MasterServices;
 use crate::replication::ha::metadata_sync;
-use crate::worker::ServiceThread;
 
 /// Limit for the request to a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,54 +36,51 @@ fn milliseconds(value: impl TryInto<u64>) -> Duration {
     Duration::from_millis(value.try_into().unwrap_or(0))
 }
 
-/// Decides on its own thread whether this broker acts for its master.
+/// Decides whether this broker acts for its master.
 pub(crate) struct ActingMaster {
     state: Arc<BrokerState>,
-    master_services: MasterOnlyServices,
-    worker: ServiceThread,
+    master_services: Arc<MasterServices>,
+    name_servers: RemotingClient,
+    tracker: MasterAbsenceTracker,
 }
 
-impl ActingMaster {
-    pub(crate) fn new(state: &Arc<BrokerState>, master_services: MasterOnlyServices) -> Self {
-        Self {
-            state: Arc::clone(state),
-            master_services,
-            worker: ServiceThread::new("acting-master"),
-        }
+impl Service for ActingMaster {
+    fn signal(&self) -> &Arc<ServiceSignal> {
+        self.state.acting.signal()
     }
 
-    /// Starts the thread. A dledger group elects its master and needs none.
-    pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
-        if self.state.node.role.role() != ReplicaRole::Slave
-            || self.state.node.settings.dledger.is_some()
-        {
-            return Ok(());
+    fn step(&mut self) -> NextStep {
+        let view = self.view();
+        let members = || Self::members(&self.state, &self.name_servers);
+        match self.tracker.step(&view, members) {
+            ActingMasterDecision::Begin(members) => self.begin(&view, members),
+            ActingMasterDecision::End => self.end(),
+            ActingMasterDecision::GoOn => {}
         }
-        let acting = Arc::clone(self);
-        self.worker.start(move || acting.run())
+        NextStep::After(milliseconds(
+            self.state.node.config().broker_heartbeat_interval,
+        ))
     }
 
-    /// Ends the thread and its work, and waits for it.
-    pub(crate) fn stop(&self) {
-        self.worker.stop(|| self.state.acting.wake());
-    }
-
-    fn run(&self) {
-        let client = self.state.node.name_server_client();
-        let mut watch = MasterAbsenceTracker::default();
-        while !self.worker.is_stopped() {
-            let view = self.view();
-            match watch.step(&view, || self.members(&client)) {
-                ActingMasterDecision::Begin(members) => self.begin(&client, &view, members),
-                ActingMasterDecision::End => self.end(),
-                ActingMasterDecision::GoOn => {}
-            }
-            let every = self.state.node.config().broker_heartbeat_interval;
-            self.state.acting.wait(milliseconds(every));
-        }
+    fn finish(&mut self) {
         if self.state.acting.is_acting() {
             self.end();
         }
+    }
+}
+
+impl ActingMaster {
+    /// `None` unless the broker is configured as a slave. Elected members start undecided.
+    pub(crate) fn of_slave(
+        state: &Arc<BrokerState>,
+        master_services: &Arc<MasterServices>,
+    ) -> Option<Self> {
+        (state.node.role.role() == ReplicaRole::Slave).then(|| Self {
+            state: Arc::clone(state),
+            master_services: Arc::clone(master_services),
+            name_servers: state.node.name_server_client(),
+            tracker: MasterAbsenceTracker::default(),
+        })
     }
 
     fn view(&self) -> ActingMasterInputs {
@@ -109,11 +105,11 @@ impl ActingMaster {
     }
 
     /// The members of the group according to all name servers that answer. Each may lack some.
-    fn members(&self, client: &RemotingClient) -> Option<BrokerGroupMembers> {
-        let config = self.state.node.config();
+    fn members(state: &BrokerState, client: &RemotingClient) -> Option<BrokerGroupMembers> {
+        let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
-        self.state.pools.blocking.wait(async {
+        state.pools.blocking.wait(async {
             let mut found: Option<BrokerGroupMembers> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
@@ -128,16 +124,11 @@ impl ActingMaster {
         })
     }
 
-    fn begin(
-        &self,
-        client: &RemotingClient,
-        view: &ActingMasterInputs,
-        mut members: BrokerGroupMembers,
-    ) {
+    fn begin(&self, view: &ActingMasterInputs, mut members: BrokerGroupMembers) {
         members.remove(&view.own_id);
         let others: Vec<String> = members.into_values().collect();
         // Another slave may have acted until now.
-        let taken = metadata_sync::merge_slave_progress(&self.state, client, &others);
+        let taken = metadata_sync::merge_slave_progress(&self.state, &self.name_servers, &others);
         self.state.pools.blocking.wait(taken);
         if !self.state.acting.begin(view.master_returned) {
             return;

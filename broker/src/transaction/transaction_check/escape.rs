@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use broker_core::service::NextStep;
 use broker_core::transaction::HalfMessageOffsets;
 use protocol::message::{property, remove_property};
 
@@ -42,33 +43,22 @@ fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
 }
 
 impl TransactionCheckService {
-    /// Sends open half messages until the thread is stopped.
-    pub(super) fn escape(&self, others: &dyn EscapeBridge) {
-        let table = &self.state.half_messages;
-        let mut failing = false;
-        while !self.is_stopped() {
-            let Some(sent) = self.escape_step(others) else {
-                std::thread::park_timeout(RETRY_AFTER);
-                continue;
-            };
-            match sent {
-                Ok(()) => failing = false,
-                Err(reason) if !std::mem::replace(&mut failing, true) => {
-                    tracing::warn!(
-                        reason,
-                        "no other master takes an open half message; it stays here until one does, or until the master is back"
-                    );
-                }
-                Err(_) => {}
-            }
-            table.wait_invalidated(self.worker.stopped(), RETRY_INTERVAL);
+    /// One step on an acting master. `is_failing` says whether the last one has failed.
+    pub(super) fn escape_step(&self, others: &dyn EscapeBridge, is_failing: &mut bool) -> NextStep {
+        if !self.state.half_messages.is_loaded() && !self.read_queues() {
+            return NextStep::Retry(RETRY_AFTER);
         }
-    }
-
-    /// One pass of the thread. Returns `None` if the half messages cannot be read yet.
-    pub(crate) fn escape_step(&self, others: &dyn EscapeBridge) -> Option<Result<(), String>> {
-        let is_loaded = self.state.half_messages.is_loaded() || self.read_queues();
-        is_loaded.then(|| self.send_open(others))
+        let Err(reason) = self.send_open(others) else {
+            *is_failing = false;
+            return NextStep::After(RETRY_INTERVAL);
+        };
+        if !std::mem::replace(is_failing, true) {
+            tracing::warn!(
+                reason,
+                "no other master takes an open half message; it stays here until one does, or until the master is back"
+            );
+        }
+        NextStep::Retry(RETRY_INTERVAL)
     }
 
     /// Sends every open half message once. Returns the first reason why one of them was not taken.

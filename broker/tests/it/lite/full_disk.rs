@@ -30,7 +30,7 @@ async fn a_dead_letter_without_room_holds_up_no_other_lite_topic() {
     for _ in 0..2 {
         assert_eq!(bodies(&client.pop().await), ["a0"]);
         clock.set_forward(LEASE);
-        state.leases.wake_reviver();
+        state.leases.signal().wake();
     }
     eventually("the lease ends", async || state.lite.ready_len() > 0).await;
     // Subscriptions and leases still have room.

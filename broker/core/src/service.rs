@@ -1,0 +1,288 @@
+//! Runs the background services of a broker (upstream `ServiceThread`).
+//!
+//! A [`Service`] is a step function. A [`ServiceRunner`] calls it in a loop on a thread, or leaves
+//! the calls to a simulation. Other threads wake the service through its [`ServiceSignal`].
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use store::Clock;
+
+/// The wall clock may be set while a service waits, so it is read again in this interval.
+pub const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Background work that is done in steps. An instance lives from one start to the next stop.
+pub trait Service: Send {
+    /// The signal that wakes and stops this service.
+    fn signal(&self) -> &Arc<ServiceSignal>;
+
+    /// Does a part of the work. A long step must end soon after [`ServiceSignal::is_stopped`].
+    fn step(&mut self) -> NextStep;
+
+    /// Called once, after the last step.
+    fn finish(&mut self) {}
+}
+
+/// When a service wants its next step. Except for [`Self::Retry`], a wake-up brings it forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextStep {
+    /// At once.
+    Again,
+    /// At this time of the wall clock, in milliseconds since 1970.
+    At(i64),
+    /// After this time.
+    After(Duration),
+    /// The step has failed, and is repeated after this time.
+    Retry(Duration),
+    /// When the service is woken.
+    Idle,
+}
+
+/// Wakes a service, and tells it to stop. A wake-up during a step causes another step.
+#[derive(Debug, Default)]
+pub struct ServiceSignal {
+    is_woken: Mutex<bool>,
+    is_stopped: AtomicBool,
+    changed: Condvar,
+}
+
+impl ServiceSignal {
+    /// Asks for a step. Does not block.
+    pub fn wake(&self) {
+        *self.is_woken.lock() = true;
+        self.changed.notify_all();
+    }
+
+    /// Whether the service must stop.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::SeqCst)
+    }
+
+    /// The same as a flag, for long reads of the store.
+    pub fn stop_flag(&self) -> &AtomicBool {
+        &self.is_stopped
+    }
+
+    /// Blocks for this time, or until the stop.
+    pub fn sleep(&self, time: Duration) {
+        self.changed
+            .wait_while_for(&mut self.is_woken.lock(), |_| !self.is_stopped(), time);
+    }
+
+    /// Blocks until a wake-up or the stop, which it consumes. Returns false if the time is over
+    /// first.
+    pub fn wait(&self, timeout: Option<Duration>) -> bool {
+        let mut is_woken = self.is_woken.lock();
+        let is_waiting = |is_woken: &mut bool| !*is_woken && !self.is_stopped();
+        match timeout {
+            Some(timeout) => drop(
+                self.changed
+                    .wait_while_for(&mut is_woken, is_waiting, timeout),
+            ),
+            None => self.changed.wait_while(&mut is_woken, is_waiting),
+        }
+        std::mem::take(&mut *is_woken) || self.is_stopped()
+    }
+
+    fn wait_for_step(&self, next: NextStep, clock: &dyn Clock) {
+        match next {
+            NextStep::Again => {}
+            NextStep::At(at_ms) => {
+                while let Ok(rest_ms @ 1..) = u64::try_from(at_ms.saturating_sub(clock.now_ms()))
+                    && !self.wait(Some(
+                        Duration::from_millis(rest_ms).min(CLOCK_CHECK_INTERVAL),
+                    ))
+                {}
+            }
+            NextStep::After(time) => drop(self.wait(Some(time))),
+            NextStep::Retry(time) => self.sleep(time),
+            NextStep::Idle => drop(self.wait(None)),
+        }
+    }
+}
+
+/// Who calls the steps of services.
+#[derive(Clone)]
+pub enum ServiceExecutor {
+    /// A thread for each service, which waits on this clock for [`NextStep::At`].
+    Threads(Arc<dyn Clock>),
+    /// The caller of [`ServiceRunner::step`].
+    Manual,
+}
+
+/// Starts and stops one service, as often as needed.
+pub struct ServiceRunner {
+    name: &'static str,
+    executor: ServiceExecutor,
+    running: Mutex<Option<RunningService>>,
+}
+
+enum RunningService {
+    Thread(Arc<ServiceSignal>, JoinHandle<()>),
+    Manual(Box<dyn Service>),
+}
+
+impl ServiceRunner {
+    /// `name` is the name of the thread.
+    pub fn new(name: &'static str, executor: ServiceExecutor) -> Self {
+        Self {
+            name,
+            executor,
+            running: Mutex::new(None),
+        }
+    }
+
+    /// Starts the service, unless one is running.
+    ///
+    /// # Errors
+    ///
+    /// If its thread cannot be started.
+    pub fn start(&self, mut service: impl Service + 'static) -> io::Result<()> {
+        let mut running = self.running.lock();
+        if running.is_some() {
+            return Ok(());
+        }
+        let signal = Arc::clone(service.signal());
+        signal.is_stopped.store(false, Ordering::SeqCst);
+        let ServiceExecutor::Threads(clock) = self.executor.clone() else {
+            *running = Some(RunningService::Manual(Box::new(service)));
+            return Ok(());
+        };
+        let run = move || {
+            while !service.signal().is_stopped() {
+                let next = service.step();
+                service.signal().wait_for_step(next, &*clock);
+            }
+            service.finish();
+        };
+        let thread = std::thread::Builder::new()
+            .name(self.name.to_owned())
+            .spawn(run)?;
+        *running = Some(RunningService::Thread(signal, thread));
+        Ok(())
+    }
+
+    /// Stops the service, if one is running. Blocks until it has finished.
+    pub fn stop(&self) {
+        let mut running = self.running.lock();
+        match running.take() {
+            Some(RunningService::Thread(signal, thread)) => {
+                signal.is_stopped.store(true, Ordering::SeqCst);
+                signal.wake();
+                if thread.join().is_err() {
+                    tracing::error!(thread = self.name, "a thread of the broker panicked");
+                }
+            }
+            Some(RunningService::Manual(mut service)) => service.finish(),
+            None => {}
+        }
+    }
+
+    /// Runs one step with [`ServiceExecutor::Manual`]. Returns `None` if no such service is running.
+    pub fn step(&self) -> Option<NextStep> {
+        match &mut *self.running.lock() {
+            Some(RunningService::Manual(service)) => Some(service.step()),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use store::SystemClock;
+
+    use super::*;
+
+    const NEVER: Duration = Duration::from_hours(1);
+    const TIMEOUT: Duration = Duration::from_secs(120);
+
+    struct RecordingService {
+        signal: Arc<ServiceSignal>,
+        next: NextStep,
+        calls: mpsc::Sender<&'static str>,
+    }
+
+    impl Service for RecordingService {
+        fn signal(&self) -> &Arc<ServiceSignal> {
+            &self.signal
+        }
+
+        fn step(&mut self) -> NextStep {
+            self.calls.send("step").unwrap();
+            self.next
+        }
+
+        fn finish(&mut self) {
+            self.calls.send("finish").unwrap();
+        }
+    }
+
+    fn start(
+        runner: &ServiceRunner,
+        signal: &Arc<ServiceSignal>,
+        next: NextStep,
+    ) -> mpsc::Receiver<&'static str> {
+        let (signal, (calls, received)) = (Arc::clone(signal), mpsc::channel());
+        runner
+            .start(RecordingService {
+                signal,
+                next,
+                calls,
+            })
+            .unwrap();
+        received
+    }
+
+    fn threaded() -> ServiceRunner {
+        ServiceRunner::new("test", ServiceExecutor::Threads(Arc::new(SystemClock)))
+    }
+
+    #[test]
+    fn a_wake_up_ends_a_wait_also_after_a_restart() {
+        let (runner, signal) = (threaded(), Arc::default());
+        for next in [
+            NextStep::Idle,
+            NextStep::After(NEVER),
+            NextStep::At(i64::MAX),
+        ] {
+            let calls = start(&runner, &signal, next);
+            assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
+            signal.wake();
+            assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
+            runner.stop();
+            assert_eq!(calls.iter().last(), Some("finish"));
+        }
+    }
+
+    #[test]
+    fn only_the_stop_ends_the_pause_before_a_retry() {
+        let (runner, signal) = (threaded(), Arc::<ServiceSignal>::default());
+        signal.wake();
+        let calls = start(&runner, &signal, NextStep::Retry(NEVER));
+        assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
+        assert!(calls.recv_timeout(Duration::from_millis(50)).is_err());
+        runner.stop();
+        assert_eq!(Vec::from_iter(calls), ["finish"]);
+    }
+
+    #[test]
+    fn a_second_start_keeps_the_running_service() {
+        let (runner, signal) = (
+            ServiceRunner::new("test", ServiceExecutor::Manual),
+            Arc::default(),
+        );
+        let first = start(&runner, &signal, NextStep::Again);
+        let second = start(&runner, &signal, NextStep::Idle);
+        assert_eq!(runner.step(), Some(NextStep::Again));
+        runner.stop();
+        assert_eq!(runner.step(), None);
+        assert_eq!(Vec::from_iter(first), ["step", "finish"]);
+        assert_eq!(second.iter().count(), 0);
+    }
+}

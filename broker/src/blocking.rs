@@ -1,0 +1,28 @@
+//! Runs requests that may block.
+
+use std::sync::Arc;
+
+use broker_core::BrokerState;
+
+use crate::request_error::{RequestError, busy};
+
+/// Runs a request on a thread that may block. It goes on if the caller stops waiting.
+///
+/// # Errors
+///
+/// Those of `work`, and `SYSTEM_BUSY` if too many requests wait for a thread.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    broker: &Arc<BrokerState>,
+    work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
+) -> Result<T, RequestError> {
+    let (state, (sender, result)) = (Arc::clone(broker), tokio::sync::oneshot::channel());
+    if !broker
+        .pools
+        .blocking
+        .run(move || drop(sender.send(work(&state))))
+    {
+        return Err(busy());
+    }
+    let failed = |_| Err(RequestError::system_error("the request has failed"));
+    result.await.unwrap_or_else(failed)
+}
