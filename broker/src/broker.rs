@@ -15,6 +15,7 @@ use broker_core::config_file::ConfigFileWriter;
 use broker_core::delay::delivery::DueMessageDeliverer;
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
 use broker_core::delay::timers::{PeerTimerProgress, TimerMessageService, TimerSettings};
+use broker_core::leadership::Leadership;
 use broker_core::metadata::committer::{LocalMetadataCommitter, MetadataCommitter};
 use broker_core::metadata::offset::ConsumerOffsetManager;
 use broker_core::metadata::request_mode::MessageRequestModeManager;
@@ -546,7 +547,8 @@ pub(crate) fn start_background_services(
     let compaction = Arc::new(CompactionService::new(state));
     listen_to_store(state, &compaction, ha);
     if state.node.is_master() {
-        state.prepare_to_lead();
+        let leadership = Leadership::of(state);
+        leadership.lead(leadership.prepare(), 0);
     }
     services.start(&compaction)
 }

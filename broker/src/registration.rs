@@ -25,6 +25,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::registrar;
 use broker_core::node::registrar::{
@@ -441,7 +442,7 @@ impl NamesrvRegistrationWorker {
     /// forward requests. A client that found no master would keep that route for 30 s.
     async fn await_successor(&mut self, broker: &BrokerState) {
         let role = broker.node.role.current();
-        if role.term == 0 || role.role == ReplicaRole::Master || !self.was_master {
+        if !broker.node.elects_master() || role.role == ReplicaRole::Master || !self.was_master {
             return;
         }
         self.was_master = false;
@@ -492,7 +493,7 @@ impl NamesrvRegistrationWorker {
         // had not yet noticed its replacement may have registered as master since.
         let ask_first = !broker.node.config().force_register
             && role.role == ReplicaRole::Master
-            && role.term == 0;
+            && !broker.node.elects_master();
         for (&address, server) in &mut self.servers {
             if due(server) {
                 server.in_flight = true;
@@ -662,27 +663,25 @@ impl NamesrvRegistrationWorker {
         self.publish();
     }
 
-    /// Sets a slave's master in its role, from the responses of the name servers. In a dledger
-    /// group the election decides.
+    /// Sets a slave's master in its role, from the responses of the name servers. In elected
+    /// modes the election decides.
     fn learn_master(&mut self, broker: &BrokerState) {
         let words = self
             .servers
             .values()
             .filter(|s| s.is_registered())
             .filter_map(|s| s.master.clone());
-        broker.node.role.update(|role| {
-            if role.role != ReplicaRole::Slave || role.term != 0 {
-                return;
-            }
-            let mut master = reported_master(words, &role.master, &broker.node.address());
+        if broker.node.elects_master() {
+            return;
+        }
+        Leadership::of(broker).update_master(|known| {
+            let reported = reported_master(words, known, &broker.node.address());
             // A name server that has just restarted does not know the master for a while. If the
             // master answers this slave, its address is kept.
-            if master.address.is_none() && broker.metadata_sync.is_master_reachable() {
-                master = role.master.clone();
-            }
-            if role.master != master {
-                tracing::info!(?master, "the name servers returned another master address");
-                role.master = master;
+            let is_kept = reported.address.is_none() && broker.metadata_sync.is_master_reachable();
+            if !is_kept && *known != reported {
+                tracing::info!(master = ?reported, "the name servers returned another master address");
+                *known = reported;
             }
         });
         self.warn_without_master(broker, std::time::Instant::now());
@@ -692,8 +691,9 @@ impl NamesrvRegistrationWorker {
     /// master.
     fn warn_without_master(&mut self, broker: &BrokerState, now: std::time::Instant) {
         let role = broker.node.role.current();
-        let lacks_master =
-            role.role == ReplicaRole::Slave && role.term == 0 && role.master.address.is_none();
+        let lacks_master = role.role == ReplicaRole::Slave
+            && !broker.node.elects_master()
+            && role.master.address.is_none();
         if self.masterless.should_log(lacks_master, now) {
             let name = broker.node.name();
             tracing::warn!(
@@ -1290,7 +1290,6 @@ mod tests {
         let role = |role: ReplicaRole, broker_id: i64, term: u64| ReplicaRoleState {
             role,
             broker_id,
-            sync: true,
             master: MasterAddress::default(),
             term,
         };

@@ -27,7 +27,7 @@ const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs until `stop` is cancelled. Does nothing with fixed roles.
 pub(crate) async fn follow(broker: Arc<BrokerState>, stop: CancellationToken) {
-    if broker.node.role.current().term != 0 {
+    if broker.node.elects_master() {
         tokio::select! {
             () = stop.cancelled() => {}
             () = follow_roles(&broker) => {}

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
+use broker_core::leadership::Leadership;
 use broker_core::node::role::MasterAddress;
 use config::broker::BrokerRole;
 use harness::proxy::{Direction, FaultProxy, NetworkFaults};
@@ -71,8 +72,8 @@ impl MasterSlavePair {
         };
         let stream = behind(&master.state.node.ha_address()).await;
         let main = behind(&master.state.node.address()).await;
-        slave.state.node.role.update(|role| {
-            role.master = MasterAddress {
+        Leadership::of(&slave.state).update_master(|known| {
+            *known = MasterAddress {
                 address: Some(main.address().to_string()),
                 ha_address: Some(stream.address().to_string()),
             }

@@ -10,6 +10,7 @@ pub mod cold_reads;
 pub mod config_file;
 pub mod delay;
 pub mod filter;
+pub mod leadership;
 pub mod lite;
 pub mod longpolling;
 pub mod metadata;

@@ -10,7 +10,7 @@ use memory::SharedBuffers;
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
-use store::{CommitLogWatermarks, MessageStore, PutError, TIMER_TOPIC, TimerProgress};
+use store::{CommitLogWatermarks, MessageStore, PutError};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
@@ -272,7 +272,7 @@ impl BrokerState {
     ) -> Self {
         let (masters, name_servers) = (node.client(), node.name_server_client());
         let clients = ClientManagers::default();
-        if node.role.current().term != 0 {
+        if node.elects_master() {
             state_log.include_locks(Arc::clone(&clients.locks));
         }
         Self {
@@ -553,9 +553,8 @@ impl BrokerState {
     /// The response to a request that only a master serves. A configured slave answers like
     /// upstream's; in a dledger group the response says that this member is not the leader.
     pub fn not_master(&self) -> (i32, String) {
-        let role = self.node.role.current();
-        match role.role {
-            ReplicaRole::Slave if role.term == 0 => (
+        match self.node.role.role() {
+            ReplicaRole::Slave if !self.node.elects_master() => (
                 response_code::SYSTEM_BUSY,
                 "[REJECTREQUEST]system busy, start flow control for a while: this broker is a slave"
                     .to_owned(),
@@ -582,14 +581,9 @@ impl BrokerState {
         )
     }
 
-    /// Called when an elected master's log may lose messages that are not committed. Answers their
-    /// sends with "outcome unknown".
-    pub fn mark_pending_unknown(&self) {
-        self.mark_unknown_behind(0);
-    }
-
-    /// The same if the log is known to be committed up to this position. The store's confirm offset
-    /// follows later, while another thread is writing.
+    /// Called when a master's log may lose messages that are not committed. Answers their sends with
+    /// "outcome unknown". The log is known to be committed up to `committed`, or else up to the
+    /// store's confirm offset, which follows later while another thread is writing.
     pub fn mark_unknown_behind(&self, committed: u64) {
         let mut marks = self.store.watermarks();
         marks.confirm = marks.confirm.max(committed);
@@ -611,28 +605,6 @@ impl BrokerState {
             let was_deleted = self.state_log.is_deleted(topic, 0);
             table.get(topic).is_some() || !needs_settings(topic) || was_deleted
         })
-    }
-
-    /// Applies the rest of the state log and begins to write it. Corrects offsets that are beyond
-    /// the end of their queues; otherwise consumers and delay levels would skip the next messages.
-    /// Call this before the broker accepts messages as a master.
-    pub fn prepare_to_lead(&self) {
-        self.acks.forget_ended_epoch();
-        self.state_log.begin_writing(|| {
-            self.store.record_promotion();
-            self.schedule.correct_offsets();
-            self.timers.correct_offset();
-            self.metadata.offsets.correct(
-                |topic, queue_id| self.store.cached_end_offset(topic, queue_id),
-                |topic, highest| self.state_log.continue_lite_queue(topic, highest),
-            );
-            let mut progress = self.schedule.delivery_progress();
-            if self.store.max_offset(TIMER_TOPIC, 0) == 0 {
-                // Without this, the files of the timers would count until the first delivery ends.
-                progress.timers = Some(TimerProgress::default());
-            }
-            progress
-        });
     }
 
     /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the

@@ -117,7 +117,7 @@ impl RequestForwarder {
         sender_term: Option<u64>,
     ) -> ForwardDecision {
         let (role, now) = (broker.node.role.current(), Instant::now());
-        let is_elected = role.term != 0;
+        let is_elected = broker.node.elects_master();
         let applies = match policy {
             ForwardPolicy::AlsoWithFixedRoles => is_elected || master_address(&role).is_some(),
             ForwardPolicy::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
@@ -476,7 +476,7 @@ pub(crate) fn is_poll(code: i32) -> bool {
 /// answers what is open. A client whose request is lost with its connection may wait for 30 s.
 /// It forwards nothing new after `deadline`.
 pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
-    if broker.node.role.current().term == 0 {
+    if !broker.node.elects_master() {
         return;
     }
     let (forwarding, quiet) = (

@@ -167,7 +167,7 @@ impl GrpcGateway {
         if !delay.is_zero() {
             Box::pin(tokio::time::sleep_until((received + delay).into())).await;
         }
-        if is_handing_over && broker.node.role.current().term != 0 {
+        if is_handing_over && broker.node.elects_master() {
             let mut roles = broker.node.role.subscribe();
             let replaced = roles.wait_for(|role| role.role != ReplicaRole::Master);
             let _ = Box::pin(tokio::time::timeout(HANDOVER_WAIT, replaced)).await;

@@ -75,7 +75,7 @@ pub(super) async fn queues(
             None => endpoints(&inside),
         }
     };
-    let is_elected = broker.node.role.current().term != 0;
+    let is_elected = broker.node.elects_master();
     let queues = of_route(
         &route,
         topic,

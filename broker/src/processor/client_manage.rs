@@ -232,7 +232,7 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
         broker.clients.connections.close(id);
     }
     // Other members of a group that elects its master do not see renewals.
-    if broker.node.is_master() || broker.node.role.current().term == 0 {
+    if broker.node.is_master() || !broker.node.elects_master() {
         broker.clients.locks.remove_expired(now);
     }
 }

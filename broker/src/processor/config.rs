@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::access::AclCheckRequest;
+use broker_core::node::role::ReplicationMode;
 use broker_core::node::settings::BrokerSettings;
 use config::broker::{BrokerConfig, ConfigSource, SetConfigKeyOutcome, find_key};
 use config::key::ConfigKeyMutability;
@@ -180,9 +181,7 @@ fn needs_restart(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool
         // The store's buffers have the size of the start.
         "maxMessageSize" => config.max_message_size > at_start.max_message_size,
         // The members of a group that elects its master know each other by these.
-        "brokerIP1" | "brokerIP2" | "listenPort" => {
-            at_start.enable_controller_mode || at_start.enable_dleger_commit_log
-        }
+        "brokerIP1" | "brokerIP2" | "listenPort" => ReplicationMode::of(at_start).elects_master(),
         _ => false,
     }
 }

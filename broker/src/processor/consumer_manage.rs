@@ -61,7 +61,7 @@ pub(crate) fn get_consumer_list_by_group(
 /// would continue at an old offset. It retries instead.
 pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
     let undecided = broker.node.role.role() == ReplicaRole::Undecided;
-    if undecided && (broker.node.role.current().term != 0 || !broker.node.accepts_slaves()) {
+    if undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
         let (code, remark) = broker.not_master();
         return Err(RequestError::new(code, remark));
     }
@@ -287,7 +287,7 @@ pub(crate) async fn lock_batch_mq(
     let lock: LockBatchRequestBody = body(&request)?;
     let epoch = broker.acks.epoch();
     let term = broker.node.role.current().term;
-    if term != 0 {
+    if broker.node.elects_master() {
         pop_request::on_master(&broker)?;
     }
     let locked = broker.clients.locks.try_lock_batch(
@@ -296,7 +296,7 @@ pub(crate) async fn lock_batch_mq(
         &lock.client_id,
         broker.node.clock.monotonic(),
     );
-    if term != 0 && !still_leads(&broker, term, epoch) {
+    if broker.node.elects_master() && !still_leads(&broker, term, epoch) {
         return Err(DurabilityError::Unconfirmed.into());
     }
     if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
@@ -319,7 +319,7 @@ pub(crate) fn unlock_batch_mq(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let unlock: LockBatchRequestBody = body(request)?;
-    if broker.node.role.current().term != 0 {
+    if broker.node.elects_master() {
         pop_request::on_master(broker)?;
     }
     broker

@@ -140,7 +140,7 @@ fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<For
 /// A slave that may be read keeps the pulls that are meant for it: those without an offset to
 /// commit, which consumers send only to a master, unless they would wait for new messages.
 fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
-    if broker.node.role.current().term == 0 {
+    if !broker.node.elects_master() {
         return None;
     }
     if !broker.node.config().slave_read_enable {

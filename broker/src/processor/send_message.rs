@@ -91,7 +91,7 @@ pub(super) fn send(
         Err(SendRejection::Deferred(delay)) => return connection.defer_request(delay),
         Err(SendRejection::Refused(refused)) => {
             if refused.is_not_master
-                && broker.node.role.current().term != 0
+                && broker.node.elects_master()
                 && !broker.clients.forwarding.is_last_master()
                 && let Some(delay) = local.forwarder.hold(broker)
             {

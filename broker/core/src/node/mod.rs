@@ -246,6 +246,11 @@ impl BrokerNode {
         self.role.role() == ReplicaRole::Master
     }
 
+    /// Whether elections change the roles in this broker's group.
+    pub fn elects_master(&self) -> bool {
+        self.settings.replication_mode.elects_master()
+    }
+
     /// The current phase.
     pub fn phase(&self) -> BrokerLifecyclePhase {
         match self.phase.load(Ordering::Acquire) {

@@ -1,5 +1,5 @@
 //! The current role of the broker in its group. The configuration sets it once (master or slave);
-//! in a dledger group and in controller mode, elections change it.
+//! in a dledger group and in controller mode, elections change it. Only [`crate::leadership`] writes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -8,6 +8,33 @@ use config::broker::{BrokerConfig, BrokerRole};
 use tokio::sync::watch;
 
 use crate::service::ServiceSignal;
+
+/// Who decides which broker of a group is its master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicationMode {
+    /// The configuration (`brokerRole`).
+    Fixed,
+    /// The controller in the name servers (`enableControllerMode`).
+    Controller,
+    /// The brokers themselves, with Raft (`enableDLegerCommitLog`).
+    DLedger,
+}
+
+impl ReplicationMode {
+    pub fn of(config: &BrokerConfig) -> Self {
+        if config.enable_dleger_commit_log {
+            Self::DLedger
+        } else if config.enable_controller_mode {
+            Self::Controller
+        } else {
+            Self::Fixed
+        }
+    }
+
+    pub fn elects_master(self) -> bool {
+        self != Self::Fixed
+    }
+}
 
 /// The role of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +76,6 @@ pub struct ReplicaRoleState {
     pub role: ReplicaRole,
     /// The id for registrations: 0 for a master, 1 or higher for a slave, -1 while undecided.
     pub broker_id: i64,
-    /// Whether a master acknowledges only messages that are copied (`SYNC_MASTER`).
-    pub sync: bool,
     /// The addresses of a slave's master.
     pub master: MasterAddress,
     /// The term or epoch of the last election; 0 without elections.
@@ -60,11 +85,10 @@ pub struct ReplicaRoleState {
 impl ReplicaRoleState {
     /// The role according to the configuration.
     pub fn configured(config: &BrokerConfig) -> Self {
-        if config.enable_dleger_commit_log || config.enable_controller_mode {
+        if ReplicationMode::of(config).elects_master() {
             return Self {
                 role: ReplicaRole::Undecided,
                 broker_id: -1,
-                sync: true,
                 master: MasterAddress::default(),
                 term: 1,
             };
@@ -79,10 +103,14 @@ impl ReplicaRoleState {
                 ReplicaRole::Slave => config.broker_id,
                 _ => 0,
             },
-            sync: config.broker_role == BrokerRole::SyncMaster,
             master: MasterAddress::default(),
             term: 0,
         }
+    }
+
+    /// Makes it [`ReplicaRole::Undecided`].
+    pub fn withdraw(&mut self) {
+        (self.role, self.broker_id) = (ReplicaRole::Undecided, -1);
     }
 }
 
@@ -119,13 +147,8 @@ impl ReplicaRoleWatch {
         }
     }
 
-    /// Sets the role. Subscribers are notified if it has changed.
-    pub fn set(&self, next: ReplicaRoleState) {
-        self.update(|now| *now = next);
-    }
-
-    /// Changes a part of the role under the lock.
-    pub fn update(&self, change: impl FnOnce(&mut ReplicaRoleState)) {
+    /// Changes the role under the lock. Subscribers are notified if it has changed.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut ReplicaRoleState)) {
         self.now.send_if_modified(|now| {
             let mut next = ReplicaRoleState::clone(now);
             change(&mut next);
@@ -155,17 +178,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_change_is_told() {
+    fn only_a_change_is_published() {
         let slave = ReplicaRoleState {
             role: ReplicaRole::Slave,
             broker_id: 1,
-            sync: false,
             master: MasterAddress::default(),
             term: 0,
         };
         let holder = ReplicaRoleWatch::new(slave.clone());
         let mut receiver = holder.subscribe();
-        holder.set(slave);
+        holder.update(|now| *now = slave);
         assert!(!receiver.has_changed().unwrap());
         holder.update(|now| now.master.ha_address = Some("10.0.0.1:10912".into()));
         assert!(receiver.has_changed().unwrap());

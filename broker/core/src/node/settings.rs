@@ -20,6 +20,7 @@ use remoting::proxy_protocol::TrustedProxies;
 use remoting::tls::{self, TlsContext};
 use remoting::{Credentials, HostResolver};
 
+use super::role::ReplicationMode;
 use crate::access::users::{User, UserType};
 
 impl BrokerSettings {
@@ -106,6 +107,7 @@ impl BrokerSettings {
             tracing::debug!(group = group.group, "a member of a group");
         }
         Ok(BrokerSettings {
+            replication_mode: ReplicationMode::of(&config),
             dledger,
             commit_log_path: (!config.store_path_commit_log.is_empty())
                 .then(|| config.store_path_commit_log.clone().into()),
@@ -490,6 +492,8 @@ impl fmt::Display for AdvertisedHost {
 pub struct BrokerSettings {
     /// The values as they were set.
     pub raw: BrokerConfig,
+    /// Who decides which broker is master.
+    pub replication_mode: ReplicationMode,
     /// The dledger group, if the broker is a member of one.
     pub dledger: Option<DLedgerConfig>,
     /// Directory of the store.

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use broker_core::BrokerState;
+use broker_core::leadership::{Leadership, NextRole};
 use broker_core::node::role;
 use broker_core::node::role::MasterAddress;
 use broker_core::node::settings::{DLedgerConfig, name_of};
@@ -530,15 +531,7 @@ fn watch(watchdog: &RaftDriverWatchdog, broker: &BrokerState) {
     tracing::warn!(
         "the thread of this dledger member hangs, most likely because of its disk: it is no longer treated as leader"
     );
-    become_undecided(broker);
-    broker.mark_pending_unknown();
-}
-
-fn become_undecided(broker: &BrokerState) {
-    broker.node.role.update(|now| {
-        now.role = role::ReplicaRole::Undecided;
-        now.broker_id = -1;
-    });
+    Leadership::of(broker).step_down(NextRole::Undecided, 0);
 }
 
 struct RaftDriver {
@@ -776,9 +769,10 @@ impl RaftDriver {
         leader: Option<u64>,
     ) -> Result<(), RaftMemberError> {
         if self.leads.take().is_some() {
-            self.store.close_gate();
-            self.mark_pending_unknown();
-            self.roll_back_metadata(0);
+            self.step_down(match role {
+                RaftRole::Removed => NextRole::Undecided,
+                _ => NextRole::Slave(self.broker_id()),
+            });
         }
         self.set_non_leader_role(role, term, leader);
         // This comes last, because it waits for the thread that is writing, which may itself wait
@@ -794,29 +788,28 @@ impl RaftDriver {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
-        let address = leader.and_then(|id| self.peers.address(id));
-        let id = self.id;
-        broker.node.role.update(|now| {
-            now.term = term.max(1);
-            now.sync = true;
-            match role {
-                RaftRole::Following | RaftRole::Seeking | RaftRole::Elected
-                    if leader.is_some() || now.role != role::ReplicaRole::Undecided =>
-                {
-                    now.role = role::ReplicaRole::Slave;
-                    now.broker_id = i64::try_from(id).unwrap_or(i64::MAX);
-                    now.master = MasterAddress {
-                        address,
-                        ha_address: None,
-                    };
-                }
-                RaftRole::Removed => {
-                    now.role = role::ReplicaRole::Undecided;
-                    now.broker_id = -1;
-                }
-                _ => {}
-            }
-        });
+        let (leadership, term) = (Leadership::of(&broker), term.max(1));
+        let is_undecided = broker.node.role.role() == role::ReplicaRole::Undecided;
+        if role == RaftRole::Removed || is_undecided && leader.is_none() {
+            return leadership.withdraw(term);
+        }
+        let master = MasterAddress {
+            address: leader.and_then(|id| self.peers.address(id)),
+            ha_address: None,
+        };
+        leadership.follow(self.broker_id(), term, Some(master));
+    }
+
+    fn broker_id(&self) -> i64 {
+        i64::try_from(self.id).unwrap_or(i64::MAX)
+    }
+
+    fn step_down(&self, next: NextRole) {
+        self.store.close_gate();
+        if let Some(broker) = self.broker.upgrade() {
+            Leadership::of(&broker).step_down(next, self.committed.load(Ordering::Acquire));
+        }
+        self.roll_back_metadata(0);
     }
 
     /// If the broker lost its role while the thread hung, sets the role that it has now.
@@ -868,14 +861,8 @@ impl RaftDriver {
             return;
         };
         self.leads = Some((term, true));
-        broker.prepare_to_lead();
-        broker.node.role.set(role::ReplicaRoleState {
-            role: role::ReplicaRole::Master,
-            broker_id: 0,
-            sync: true,
-            master: MasterAddress::default(),
-            term,
-        });
+        let leadership = Leadership::of(&broker);
+        leadership.lead(leadership.prepare(), term);
     }
 
     /// A follower sends offsets that were committed to it to the leader's main address, which the
@@ -892,11 +879,7 @@ impl RaftDriver {
             return;
         };
         if let Some(address) = self.peers.address(leader) {
-            broker.node.role.update(|now| {
-                if now.role == role::ReplicaRole::Slave {
-                    now.master.address = Some(address);
-                }
-            });
+            Leadership::of(&broker).update_master(|known| known.address = Some(address));
         }
     }
 
@@ -959,12 +942,7 @@ impl RaftDriver {
 
     /// The member cannot continue: its broker still serves pulls, but accepts no sends.
     fn resign(&mut self) {
-        self.store.close_gate();
         self.leads = None;
-        self.mark_pending_unknown();
-        self.roll_back_metadata(0);
-        if let Some(broker) = self.broker.upgrade() {
-            become_undecided(&broker);
-        }
+        self.step_down(NextRole::Undecided);
     }
 }

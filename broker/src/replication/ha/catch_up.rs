@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use admin::AdminClient;
 use broker_core::BrokerState;
+use broker_core::leadership::{Leadership, NextRole};
 use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
-use config::broker::BrokerConfig;
+use config::broker::{BrokerConfig, BrokerRole};
 use futures::future::join_all;
 use remoting::RemotingClient;
 use store::{LastShutdown, MessageStore};
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::divergence::{self, CommitLogComparison, RemoteCommitLog, blocking};
 use super::peer::{self, HaPeerInfo};
 use super::protocol::HaStreamStart;
-use super::{HaContext, InSyncPolicy, TICK, slave};
+use super::{HaContext, InSyncPolicy, TICK, metadata_sync, slave};
 
 /// Content of the file `unsettled` if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
@@ -131,25 +132,16 @@ pub(super) async fn run(node: &HaContext) {
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
     }
-    become_master(node, role.clone(), may_have_lost(config, &broker.store)).await;
+    let is_sync = config.broker_role == BrokerRole::SyncMaster;
+    become_master(node, is_sync, may_have_lost(config, &broker.store)).await;
     loop {
         while broker.state_log.renew_lease(lease(&broker.node.config())) {
             sleep(TICK).await;
         }
         tracing::warn!("this master was frozen: asking its slaves what they have done meanwhile");
         broker.node.allow_slaves(false);
-        broker.node.role.set(undecided(role.clone()));
-        broker.mark_pending_unknown();
-        become_master(node, role.clone(), false).await;
-    }
-}
-
-/// The role of a master that has not asked its slaves yet.
-pub(super) fn undecided(role: ReplicaRoleState) -> ReplicaRoleState {
-    ReplicaRoleState {
-        role: ReplicaRole::Undecided,
-        broker_id: -1,
-        ..role
+        Leadership::of(broker).step_down(NextRole::Undecided, 0);
+        become_master(node, is_sync, false).await;
     }
 }
 
@@ -162,14 +154,14 @@ fn lease(config: &BrokerConfig) -> Option<Duration> {
 
 /// Asks the slaves until this broker may serve, then makes it master. `lost`: acknowledged messages
 /// may be missing.
-pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost: bool) {
+pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw;
     let empty = is_empty(&broker.store);
     let volume_lost = is_volume_lost(config, &broker.store);
     // Whether the metadata of a slave was copied back.
     let mut tables = false;
-    let patience = if role.sync && lost {
+    let patience = if is_sync && lost {
         Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
     } else {
         SHORT_TIMEOUT
@@ -188,9 +180,9 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
             (true, 0) => "no slave is registered".to_owned(),
             (true, n) => format!("{} of {n} slaves answer", round.answered),
         };
-        let mut settled = may_serve(&round, lost, empty, role.sync);
+        let mut settled = may_serve(&round, lost, empty, is_sync);
         // A slave that does not answer yet may have more messages than the others.
-        if role.sync && lost && round.answered < round.slaves && begun.elapsed() < patience {
+        if is_sync && lost && round.answered < round.slaves && begun.elapsed() < patience {
             settled = false;
         }
         if let Some((address, info)) = &round.furthest
@@ -219,7 +211,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
             && !tables
             && let Some((address, info)) = &round.furthest
         {
-            match crate::replication::ha::metadata_sync::recover_metadata(
+            match metadata_sync::recover_metadata(
                 broker,
                 &node.client,
                 (address, info),
@@ -235,7 +227,7 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
             }
         }
         let patient = begun.elapsed() < patience;
-        if settled || (!patient && (!role.sync || !lost || config.master_catch_up_go_on)) {
+        if settled || (!patient && (!is_sync || !lost || config.master_catch_up_go_on)) {
             if !settled {
                 tracing::warn!(problem, "serving as master without an answer from a slave");
             }
@@ -260,8 +252,8 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
     .await;
     let mut slaves = [native.as_slice(), &stock].concat();
     slaves.retain(|slave| !diverged.contains(slave));
-    crate::replication::ha::metadata_sync::recover_offsets(broker, &node.client, &slaves).await;
-    if role.sync && !native.is_empty() {
+    metadata_sync::recover_offsets(broker, &node.client, &slaves).await;
+    if is_sync && !native.is_empty() {
         // These slaves are up and know this address. When one of them follows, no send is answered
         // SLAVE_NOT_AVAILABLE.
         broker.node.allow_slaves(true);
@@ -281,10 +273,11 @@ pub(super) async fn become_master(node: &HaContext, role: ReplicaRoleState, lost
     broker.node.set_catch_up_reason(None);
     let _ = fs::remove_file(marker_path(config));
     tracing::info!(end = broker.store.written(), "serving as master");
-    broker.prepare_to_lead();
+    let leadership = Leadership::of(broker);
+    let prepared = leadership.prepare();
     // Slaves give up their own progress as soon as they see this role.
     broker.state_log.tick();
-    broker.node.role.set(role);
+    leadership.lead(prepared, 0);
 }
 
 /// The slaves that any name server lists: broker ids by address for clients. `None` if none answers.

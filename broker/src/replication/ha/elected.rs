@@ -7,8 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_core::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
-use broker_core::replication::election::is_synchronous;
+use broker_core::leadership::{Leadership, NextRole};
 use controller::HEARTBEAT_INTERVAL;
 use controller::member::Assignment;
 use protocol::controller::MemberAddresses;
@@ -62,6 +61,10 @@ struct AssignmentTask<'a> {
 }
 
 impl AssignmentTask<'_> {
+    fn broker_id(&self) -> i64 {
+        i64::try_from(self.failover.member().id()).unwrap_or(i64::MAX)
+    }
+
     async fn unless_reassigned<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -146,8 +149,10 @@ impl AssignmentTask<'_> {
     async fn serve(&self, epoch: u64) {
         let broker = &self.node.broker;
         let preparing = Arc::clone(broker);
-        // It panics only after a bug. The store's gate and the in-sync set guard the log anyway.
-        let _ = blocking(move || preparing.prepare_to_lead()).await;
+        // A panic ends the heartbeats, too, so that another member is elected.
+        let prepared = tokio::task::spawn_blocking(move || Leadership::of(&preparing).prepare())
+            .await
+            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         let member = self.failover.member();
         let Some(state) = member.state().filter(|state| state.epoch == epoch) else {
             return;
@@ -160,13 +165,7 @@ impl AssignmentTask<'_> {
             "serving as master"
         );
         drop(member);
-        broker.node.role.set(ReplicaRoleState {
-            role: ReplicaRole::Master,
-            broker_id: 0,
-            sync: is_synchronous(&broker.node.config()),
-            master: MasterAddress::default(),
-            term: epoch,
-        });
+        Leadership::of(broker).lead(prepared, epoch);
     }
 
     /// Takes no more requests, lets the slaves get the log with the last offsets, and resigns. A
@@ -178,7 +177,7 @@ impl AssignmentTask<'_> {
             successor = failover.member().successor(),
             "handing over"
         );
-        end_master_role(self.node, failover);
+        Leadership::of(broker).begin_handover(self.broker_id());
         let drained = async {
             let state_log = Arc::clone(&broker.state_log);
             let _ = blocking(move || state_log.tick()).await;
@@ -207,8 +206,8 @@ impl AssignmentTask<'_> {
         let broker = &self.node.broker;
         broker.store.close_gate();
         broker.store.hold_confirm();
-        broker.mark_pending_unknown();
-        end_master_role(self.node, self.failover);
+        // A former master is a slave at once, because all that it shows is confirmed.
+        Leadership::of(broker).step_down(NextRole::Slave(self.broker_id()), 0);
         self.failover.refresh();
     }
 
@@ -332,14 +331,4 @@ impl AssignmentTask<'_> {
             .update(|ha_client| ha_client.refused = Some(false));
         failover.save().await
     }
-}
-
-/// A former master is a slave at once, because all that it shows is confirmed.
-fn end_master_role(node: &HaContext, failover: &Failover) {
-    let id = i64::try_from(failover.member().id()).unwrap_or(i64::MAX);
-    node.broker.node.role.update(|role| {
-        if role.role == ReplicaRole::Master {
-            (role.role, role.broker_id) = (ReplicaRole::Slave, id);
-        }
-    });
 }

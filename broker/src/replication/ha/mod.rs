@@ -212,12 +212,12 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
 /// The role with which a broker starts. A master that may have lost messages is `Undecided` until
 /// it has asked its slaves.
 pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> ReplicaRoleState {
-    let role = ReplicaRoleState::configured(config);
-    if !catch_up::is_needed(config, &role) {
-        return role;
+    let mut role = ReplicaRoleState::configured(config);
+    if catch_up::is_needed(config, &role) {
+        catch_up::write_marker(config, store);
+        role.withdraw();
     }
-    catch_up::write_marker(config, store);
-    catch_up::undecided(role)
+    role
 }
 
 /// The replication port. It is bound before the store is opened.

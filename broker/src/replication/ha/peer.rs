@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::leadership::Leadership;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
 use controller::epochs::EpochList;
 use protocol::{RemotingCommand, request_code, response_code};
@@ -158,14 +159,12 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
     let own = &broker.node.settings.raw;
     let same_group =
         master.broker_name == own.broker_name && master.cluster_name == own.broker_cluster_name;
-    if same_group && broker.election.get().is_none() && !broker.ha_client.status().connected {
-        broker.node.role.update(|now| {
-            if now.role == ReplicaRole::Slave {
-                now.master = MasterAddress {
-                    address: Some(master.address),
-                    ha_address: Some(master.ha_address),
-                };
-            }
+    if same_group && !broker.node.elects_master() && !broker.ha_client.status().connected {
+        Leadership::of(broker).update_master(|known| {
+            *known = MasterAddress {
+                address: Some(master.address),
+                ha_address: Some(master.ha_address),
+            };
         });
     }
     RemotingCommand::response(response_code::SUCCESS)
@@ -228,9 +227,9 @@ pub(crate) fn exchange_ha_info(
             }
             // A stock master registers only when this slave copies its log. Its main address comes
             // from the name servers later, because the metadata of a master that returns is old.
-            broker.node.role.update(|now| {
-                if now.role == ReplicaRole::Slave && now.master.address.is_none() {
-                    now.master.ha_address = Some(master.to_owned());
+            Leadership::of(broker).update_master(|known| {
+                if known.address.is_none() {
+                    known.ha_address = Some(master.to_owned());
                 }
             });
             match &broker.half_messages.escaped()[..] {

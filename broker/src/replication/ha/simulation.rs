@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::node::role::ReplicaRoleState;
 use remoting::{HostResolver, RemotingClient};
 
 use super::peer::{self, HaPeerInfo};
@@ -66,14 +65,7 @@ impl HaSteps {
 
     /// On a master that has its log: takes the rest from the slave and begins to serve.
     pub(crate) async fn become_master(&self, lost: bool) {
-        let node = &self.0.broker.node;
-        let role = ReplicaRoleState::configured(&node.settings.raw);
         // A synchronous master would wait for its slave to connect, which is a step of its own.
-        let without_waiting = ReplicaRoleState {
-            sync: false,
-            ..role.clone()
-        };
-        catch_up::become_master(&self.0, without_waiting, lost).await;
-        node.role.set(role);
+        catch_up::become_master(&self.0, false, lost).await;
     }
 }

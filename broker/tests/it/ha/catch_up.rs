@@ -1,6 +1,7 @@
 //! A slave gets its master's whole log, wherever it begins.
 
 use broker::BrokerConfig;
+use broker_core::leadership::Leadership;
 use harness::{eventually, start_broker};
 use protocol::response_code::SUCCESS;
 
@@ -154,11 +155,7 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
         slave.state.ha_client.status().connected
     })
     .await;
-    slave
-        .state
-        .node
-        .role
-        .update(|role| role.master.address = None);
+    Leadership::of(&slave.state).update_master(|known| known.address = None);
     TestClient::of(&master).sent("x", SUCCESS).await;
     eventually("the slave has it", async || {
         level(&master, &slave) && master.state.store.written() > 0
@@ -167,11 +164,8 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
     let link = slave.state.ha_client.status();
     assert_eq!((link.connected, link.connects), (true, 1));
     // If the master has another address, the slave must leave the old one.
-    slave
-        .state
-        .node
-        .role
-        .update(|role| role.master.ha_address = Some("127.0.0.1:1".to_owned()));
+    Leadership::of(&slave.state)
+        .update_master(|known| known.ha_address = Some("127.0.0.1:1".to_owned()));
     eventually("the stream is left", async || {
         !slave.state.ha_client.status().connected
     })

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
-use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
+use broker_core::leadership::{Leadership, NextRole};
 use harness::{eventually, start_broker};
 use namesrv::NameServer;
 use protocol::body::ClusterInfo;
@@ -191,14 +191,8 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
     .await;
     same_queues(&a, &b);
     // From now on this broker delivers the delayed messages.
-    b.state.prepare_to_lead();
-    b.state.node.role.set(ReplicaRoleState {
-        role: ReplicaRole::Master,
-        broker_id: 0,
-        sync: false,
-        master: Default::default(),
-        term: 1,
-    });
+    let leadership = Leadership::of(&b.state);
+    leadership.lead(leadership.prepare(), 0);
     let delayed = send("T", "DELAY\u{1}1\u{2}", b"later still");
     assert_eq!(
         TestClient::of(&b).call(delayed).await.code,
@@ -425,22 +419,14 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
         .await;
     }
 
-    let role = b.state.node.role.current();
-    let as_role = |role: ReplicaRole, broker_id: i64| {
-        b.state.node.role.set(ReplicaRoleState {
-            role,
-            broker_id,
-            term: 1,
-            ..ReplicaRoleState::clone(&b.state.node.role.current())
-        });
-    };
-    as_role(ReplicaRole::Undecided, -1);
+    let leadership = Leadership::of(&b.state);
+    leadership.withdraw(0);
     eventually("unregistered", async || {
         b.state.node.registrar.state().registered() == 0
     })
     .await;
     assert_eq!(members(&name_server, &at).await, []);
-    as_role(ReplicaRole::Master, 0);
+    leadership.lead(leadership.prepare(), 0);
     eventually("registered again", async || {
         b.state.node.registrar.state().registered() == 1
     })
@@ -450,7 +436,7 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
         [(0, b.state.node.address())]
     );
     at.sent("as a master", response_code::SUCCESS).await;
-    b.state.node.role.set(ReplicaRoleState::clone(&role));
+    leadership.step_down(NextRole::Slave(1), 0);
     eventually("the old id is gone", async || {
         members(&name_server, &at).await == [(1, b.state.node.address())]
     })

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
+use broker_core::leadership::Leadership;
 use broker_core::node::role::ReplicaRole;
 use harness::{RecordingClient, eventually, name_server, send_request, spawn_broker};
 use namesrv::NameServer;
@@ -340,11 +341,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
             && slave.state.metadata.groups.find("new").is_some()
     })
     .await;
-    slave
-        .state
-        .node
-        .role
-        .update(|role| role.master = Default::default());
+    Leadership::of(&slave.state).update_master(|known| *known = Default::default());
     eventually("out of reach", async || {
         !slave.state.metadata_sync.is_master_reachable()
     })

@@ -9,6 +9,7 @@ use broker::replication::ha::protocol::{
     HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header,
 };
 use broker::{Broker, BrokerConfig};
+use broker_core::leadership::Leadership;
 use broker_core::node::role::MasterAddress;
 use bytes::BytesMut;
 use harness::{TIMEOUT, eventually, start_broker};
@@ -489,7 +490,7 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     let serving = tokio::spawn(serving);
     let dir = tempfile::tempdir().unwrap();
     let slave = start_broker(slave(dir.path(), 1)).await;
-    slave.state.node.role.update(|role| role.master = master);
+    Leadership::of(&slave.state).update_master(|known| *known = master);
     let (mut stream, _) = replication.accept().await.unwrap();
     // Position 0 would mean "the last file".
     assert_eq!(report(&mut stream).await, 1);

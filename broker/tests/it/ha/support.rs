@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
+use broker_core::leadership::Leadership;
 use broker_core::node::role::MasterAddress;
 use config::broker::BrokerRole;
 use harness::{TIMEOUT, eventually, send_request, small_config};
@@ -43,8 +44,8 @@ pub(crate) fn slave(dir: &Path, id: i64) -> BrokerConfig {
 
 /// Gives the slave its master's addresses, as a registration would.
 pub(crate) fn points_at(slave: &Broker, master: &Broker) {
-    slave.state.node.role.update(|role| {
-        role.master = MasterAddress {
+    Leadership::of(&slave.state).update_master(|known| {
+        *known = MasterAddress {
             address: Some(master.state.node.address()),
             ha_address: Some(master.state.node.ha_address()),
         }

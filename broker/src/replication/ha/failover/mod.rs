@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::leadership::Leadership;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
 use broker_core::replication::election::{ElectionState, is_synchronous, required_replicas};
 use controller::HEARTBEAT_INTERVAL;
@@ -146,9 +147,7 @@ impl Failover {
         let is_known = role.role() == ReplicaRole::Slave && role.current().term == epoch;
         if !is_known && store.confirm_offset() <= confirm {
             let id = i64::try_from(member.id()).unwrap_or(i64::MAX);
-            role.update(|now| {
-                (now.role, now.broker_id, now.term) = (ReplicaRole::Slave, id, epoch)
-            });
+            Leadership::of(&self.broker).follow(id, epoch, None);
         }
     }
 
@@ -236,11 +235,7 @@ impl Failover {
             },
             _ => MasterAddress::default(),
         };
-        self.broker.node.role.update(|role| {
-            if role.role != ReplicaRole::Master {
-                role.master = master;
-            }
-        });
+        Leadership::of(&self.broker).update_master(|known| *known = master);
         self.assignment.send_if_modified(|known| {
             let is_new = *known != assignment;
             *known = assignment;

@@ -1,0 +1,133 @@
+//! The only writer of a broker's role, in every replication mode (upstream
+//! `ReplicasManager.changeToMaster` and `changeToSlave`, `DLedgerRoleChangeHandler`).
+//!
+//! Replication decides who leads, and does its work on the log: the gate, truncation, epochs. It
+//! reports each decision here. The master's services follow the role
+//! ([`ReplicaRoleWatch::signal`](crate::node::role::ReplicaRoleWatch::signal)).
+
+use protocol::constants::MASTER_ID;
+use store::{TIMER_TOPIC, TimerProgress};
+
+use crate::node::role::{MasterAddress, ReplicaRole, ReplicaRoleState};
+use crate::state::BrokerState;
+
+/// Changes the role of one broker. Only [`Self::prepare`] may block.
+#[derive(Clone, Copy)]
+pub struct Leadership<'a>(&'a BrokerState);
+
+/// Shows that [`Leadership::prepare`] has run.
+#[must_use]
+pub struct PreparedLeadership(());
+
+/// What a master becomes when it steps down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextRole {
+    /// A slave with this broker id. A broker that was not master yet keeps its role.
+    Slave(i64),
+    /// It leaves the routes.
+    Undecided,
+}
+
+impl<'a> Leadership<'a> {
+    pub fn of(broker: &'a BrokerState) -> Self {
+        Self(broker)
+    }
+
+    /// Applies the rest of the state log and begins to write it. Corrects offsets that are beyond
+    /// the end of their queues; otherwise consumers and delay levels would skip the next messages.
+    /// Blocks.
+    pub fn prepare(self) -> PreparedLeadership {
+        let broker = self.0;
+        broker.acks.forget_ended_epoch();
+        broker.state_log.begin_writing(|| {
+            broker.store.record_promotion();
+            broker.schedule.correct_offsets();
+            broker.timers.correct_offset();
+            broker.metadata.offsets.correct(
+                |topic, queue_id| broker.store.cached_end_offset(topic, queue_id),
+                |topic, highest| broker.state_log.continue_lite_queue(topic, highest),
+            );
+            let mut progress = broker.schedule.delivery_progress();
+            if broker.store.max_offset(TIMER_TOPIC, 0) == 0 {
+                // Without this, the files of the timers would count until the first delivery ends.
+                progress.timers = Some(TimerProgress::default());
+            }
+            progress
+        });
+        PreparedLeadership(())
+    }
+
+    /// Makes the broker master in this term, which is 0 with fixed roles.
+    pub fn lead(self, _prepared: PreparedLeadership, term: u64) {
+        debug_assert_eq!(term != 0, self.0.node.elects_master());
+        self.0.node.role.update(|role| {
+            *role = ReplicaRoleState {
+                role: ReplicaRole::Master,
+                broker_id: MASTER_ID,
+                master: MasterAddress::default(),
+                term,
+            };
+        });
+    }
+
+    /// Ends the master's role, but not its waiting sends or the writing of the state log. They
+    /// finish while the slaves get the end of the log; call [`Self::step_down`] after that.
+    pub fn begin_handover(self, broker_id: i64) {
+        self.0.node.role.update(|role| {
+            if role.role == ReplicaRole::Master {
+                (role.role, role.broker_id) = (ReplicaRole::Slave, broker_id);
+            }
+        });
+    }
+
+    /// Ends the master's role, and then everything that it has not confirmed: see
+    /// [`BrokerState::mark_unknown_behind`], also for `committed`.
+    ///
+    /// The role ends first, so that no request begins to wait after the waiting ones were answered.
+    /// A closed gate would prevent that, too, but a log with fixed roles has none, and one whose
+    /// disk hangs cannot be closed.
+    pub fn step_down(self, next: NextRole, committed: u64) {
+        match next {
+            NextRole::Slave(broker_id) => self.begin_handover(broker_id),
+            NextRole::Undecided => self.0.node.role.update(ReplicaRoleState::withdraw),
+        }
+        self.0.mark_unknown_behind(committed);
+    }
+
+    /// Makes a broker that is not master a slave in this term. Without `master`, it keeps the
+    /// addresses that it has.
+    pub fn follow(self, broker_id: i64, term: u64, master: Option<MasterAddress>) {
+        self.update_non_master(|role| {
+            (role.role, role.broker_id, role.term) = (ReplicaRole::Slave, broker_id, term);
+            if let Some(master) = master {
+                role.master = master;
+            }
+        });
+    }
+
+    /// Leaves a broker that is not master without a role in this term.
+    pub fn withdraw(self, term: u64) {
+        self.update_non_master(|role| {
+            role.withdraw();
+            role.term = term;
+        });
+    }
+
+    /// Changes the addresses of the broker's master. Does nothing on a master, nor with fixed roles
+    /// on one that does not serve yet.
+    pub fn update_master(self, change: impl FnOnce(&mut MasterAddress)) {
+        let node = &self.0.node;
+        node.role.update(|role| match role.role {
+            ReplicaRole::Slave => change(&mut role.master),
+            ReplicaRole::Undecided if node.elects_master() => change(&mut role.master),
+            ReplicaRole::Undecided | ReplicaRole::Master => {}
+        });
+    }
+
+    fn update_non_master(self, change: impl FnOnce(&mut ReplicaRoleState)) {
+        self.0.node.role.update(|role| {
+            debug_assert_ne!(role.role, ReplicaRole::Master, "a master steps down first");
+            change(role);
+        });
+    }
+}
