@@ -60,6 +60,8 @@ impl BackgroundServices {
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.acting_master.stop();
         self.supervisor.stop();
+        // The last batch of a former master was confirmed after its services had stopped.
+        self.state.schedule.persist();
         self.compaction.stop();
         self.timers.stop();
         stop_replication();

@@ -4,6 +4,7 @@
 //! the calls to a simulation. Other threads wake the service through its [`ServiceSignal`].
 
 use std::io;
+use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -153,11 +154,18 @@ impl ServiceRunner {
             return Ok(());
         };
         let run = move || {
+            let steps = panic::catch_unwind(AssertUnwindSafe(|| {
+                while !service.signal().is_stopped() {
+                    let next = service.step();
+                    service.signal().wait_for_step(next, &*clock);
+                }
+            }));
+            // After a panic, the service still finishes, but only when it is stopped.
             while !service.signal().is_stopped() {
-                let next = service.step();
-                service.signal().wait_for_step(next, &*clock);
+                service.signal().wait(None);
             }
             service.finish();
+            steps.unwrap_or_else(|payload| panic::resume_unwind(payload));
         };
         let thread = std::thread::Builder::new()
             .name(self.name.to_owned())
@@ -200,6 +208,7 @@ mod tests {
     use super::*;
 
     const NEVER: Duration = Duration::from_hours(1);
+    const PANIC: NextStep = NextStep::At(-1);
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     struct RecordingService {
@@ -215,6 +224,7 @@ mod tests {
 
         fn step(&mut self) -> NextStep {
             self.calls.send("step").unwrap();
+            assert_ne!(self.next, PANIC);
             self.next
         }
 
@@ -267,6 +277,15 @@ mod tests {
         let calls = start(&runner, &signal, NextStep::Retry(NEVER));
         assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
         assert!(calls.recv_timeout(Duration::from_millis(50)).is_err());
+        runner.stop();
+        assert_eq!(Vec::from_iter(calls), ["finish"]);
+    }
+
+    #[test]
+    fn a_service_finishes_after_a_panic() {
+        let runner = threaded();
+        let calls = start(&runner, &Arc::default(), PANIC);
+        assert_eq!(calls.recv_timeout(TIMEOUT), Ok("step"));
         runner.stop();
         assert_eq!(Vec::from_iter(calls), ["finish"]);
     }

@@ -204,7 +204,7 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_of_another_format_ends_the_start_and_changes_nothing() {
+async fn a_record_of_another_format_ends_the_start_before_offsets_are_saved() {
     assert_start_is_refused(b"\x03", "start the newer version").await;
     assert_start_is_refused(b"\x01", "start with an empty store").await;
 }

@@ -151,12 +151,7 @@ impl Service for DelayLevelDelivery {
     }
 
     fn finish(&mut self) {
-        let schedule = &self.schedule;
-        let end = schedule.delivered.lock().end;
-        if schedule.store.flushed() >= end || schedule.store.wait_flushed(end, FLUSH_TIMEOUT) {
-            schedule.take_checkpoint();
-            schedule.save_checkpoint();
-        }
+        self.schedule.persist();
     }
 }
 
@@ -268,6 +263,15 @@ impl ScheduleMessageService {
             schedule: Arc::clone(self),
             destination,
             work: ScheduleWorkerState::default(),
+        }
+    }
+
+    /// Saves the offsets when their messages are on disk. Blocks.
+    pub fn persist(&self) {
+        let end = self.delivered.lock().end;
+        if self.store.flushed() >= end || self.store.wait_flushed(end, FLUSH_TIMEOUT) {
+            self.take_checkpoint();
+            self.save_checkpoint();
         }
     }
 

@@ -163,7 +163,7 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Copies in rounds from one master until the caller ends it. `told` is the master's address
+    /// Copies in rounds from one master until the caller ends it. `reported` is the master's address
     /// according to the name servers.
     async fn follow(&mut self, reported: &str) {
         let mut round: u32 = 0;
