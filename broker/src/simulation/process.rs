@@ -190,6 +190,15 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     });
     let store = MessageStore::open_with_disk(config, clock.clone(), volume.disk.clone()).unwrap();
     clock.store.set(Arc::downgrade(&store)).unwrap();
+    // The store's threads run while the rest of the broker starts.
+    let min = store.min_phy_offset();
+    store.delete_expired_now();
+    store.step(StoreStep::Clean);
+    assert_eq!(
+        store.min_phy_offset(),
+        min,
+        "retention has not asked the broker"
+    );
     // Making a certificate takes longer than the rest of a start.
     static TLS: OnceLock<Arc<TlsContext>> = OnceLock::new();
     let access = (

@@ -107,6 +107,9 @@ pub struct StoreConfig {
     /// With false, the store starts no threads, and its owner does their work with
     /// [`MessageStore::step`](crate::MessageStore::step). For simulations. Default: true.
     pub background_threads: bool,
+    /// With true, retention deletes nothing before
+    /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard). Default: false.
+    pub requires_deletion_guard: bool,
 }
 
 impl StoreConfig {
@@ -172,6 +175,7 @@ impl StoreConfig {
                 2 * H,
             ],
             background_threads: true,
+            requires_deletion_guard: false,
         }
     }
 

@@ -86,6 +86,7 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
             .iter()
             .map(|d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX))
             .collect(),
+        requires_deletion_guard: true,
         ..base
     }
 }

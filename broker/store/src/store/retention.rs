@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::error::{NotWritableReason, StoreError};
 use crate::put::DiskReservePriority;
-use crate::store::{CommitLogDeletionPredicate, MessageStore, error_chain};
+use crate::store::{MessageStore, error_chain};
 
 /// No append uses the last bytes of the disk, which are for queues and metadata files. On a small
 /// disk this is 1 %.
@@ -176,8 +176,11 @@ impl MessageStore {
                 break;
             };
             let first = self.log.min();
-            let may_go = |guard: &CommitLogDeletionPredicate| guard(first..first + self.log.size());
-            if !self.deletion_guard.get().is_none_or(may_go) {
+            let may_go = match self.deletion_guard.get() {
+                Some(guard) => guard(first..first + self.log.size()),
+                None => !self.config.requires_deletion_guard,
+            };
+            if !may_go {
                 break;
             }
             if deleted > 0 {
