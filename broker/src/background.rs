@@ -55,8 +55,8 @@ impl BackgroundServices {
         self.state_log.start(StateLogService::new(state))
     }
 
-    /// Stops all services. `stop_replication` is called before the last step of the state log, which
-    /// then applies everything that has arrived. Blocks.
+    /// Stops all services. `stop_replication` is called before the last step of the state log,
+    /// which then applies everything that has arrived. Blocks.
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.acting_master.stop();
         self.supervisor.stop();

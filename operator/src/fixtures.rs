@@ -961,10 +961,10 @@ impl FakeKubeState {
         let ports = body["spec"]["ports"].as_array().into_iter().flatten();
         let mut node_ports = ports.filter_map(|port| port["nodePort"].as_i64());
         if let Some(port) = node_ports.find(|port| self.taken_ports.contains(port)) {
-            let said = format!(
+            let message = format!(
                 "spec.ports[0].nodePort: Invalid value: {port}: provided port is already allocated"
             );
-            return failure(422, &said);
+            return failure(422, &message);
         }
         let is_new = there.is_none();
         let mut object = there.unwrap_or_else(|| json!({"metadata": {}}));
@@ -1125,16 +1125,16 @@ impl ClusterAdmin for FakeKube {
                 let pod = state.objects.get(&key("pods", &name))?;
                 let file = pod["metadata"]["annotations"]["started-with"].as_str()?;
                 let replication = state.replication(&name);
-                let told = state.store_report(&name, is_master(&replication));
+                let report = state.store_report(&name, is_master(&replication));
                 Some((
                     name.clone(),
                     ObservedServerStatus {
-                        inventory: told.inventory.filter(|_| with_inventory),
-                        unread: told.unread.filter(|_| {
+                        inventory: report.inventory.filter(|_| with_inventory),
+                        unread: report.unread.filter(|_| {
                             let asked = unread.as_ref().map(|group| format!("demo-{group}"));
                             asked == Some(split_pod_name(&name).0)
                         }),
-                        order_topics: told.order_topics,
+                        order_topics: report.order_topics,
                         uses_pod_ip: pod["spec"].to_string().contains("ROCKETMQ_BROKER_IP2"),
                         controller: state.controller_groups(&name),
                         config_hash: Some(config_hash(file.as_bytes())),
@@ -1172,8 +1172,8 @@ impl ClusterAdmin for FakeKube {
         broker: &str,
         changes: &BTreeMap<String, String>,
     ) -> Result<(), AdminRequestError> {
-        if let Some(said) = self.fails() {
-            return Err(AdminRequestError::Refused(said));
+        if let Some(message) = self.fails() {
+            return Err(AdminRequestError::Refused(message));
         }
         let mut state = self.state();
         if let Some(source) = state.sources.get_mut(broker) {
@@ -1182,7 +1182,7 @@ impl ClusterAdmin for FakeKube {
         }
         let pod = state.pod_at(broker);
         let response = match state.refuses.clone() {
-            Some(said) => Err(said),
+            Some(message) => Err(message),
             None => {
                 state.permission_changes(&pod, changes);
                 state.values.entry(pod).or_default().extend(changes.clone());
@@ -1198,8 +1198,8 @@ impl ClusterAdmin for FakeKube {
         to: &str,
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError> {
-        if let Some(said) = self.fails() {
-            return Err(AdminRequestError::Refused(said));
+        if let Some(message) = self.fails() {
+            return Err(AdminRequestError::Refused(message));
         }
         let response = self.state().copy_metadata(from, to, tables);
         response.map_err(AdminRequestError::Refused)
@@ -1232,8 +1232,8 @@ impl ClusterAdmin for FakeKube {
         group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError> {
-        if let Some(said) = self.fails() {
-            return Err(AdminRequestError::Refused(said));
+        if let Some(message) = self.fails() {
+            return Err(AdminRequestError::Refused(message));
         }
         let mut state = self.state();
         // A call to a broker counts like a write: the process may crash before or after it takes

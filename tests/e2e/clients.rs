@@ -103,7 +103,8 @@ impl TestNamespace {
                 "terminationGracePeriodSeconds": 0,
                 "containers": [{
                     "name": "clients", "image": image, "imagePullPolicy": "IfNotPresent",
-                    // A pod without a request gets almost no CPU on a busy node, and its sends time out.
+                    // A pod without a request gets almost no CPU on a busy node, and its sends time
+                    // out.
                     "resources": {"requests": {"cpu": "100m"}},
                     "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}, "readOnlyRootFilesystem": true},
                     "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],

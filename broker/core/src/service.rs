@@ -190,7 +190,8 @@ impl ServiceRunner {
         }
     }
 
-    /// Runs one step with [`ServiceExecutor::Manual`]. Returns `None` if no such service is running.
+    /// Runs one step with [`ServiceExecutor::Manual`]. Returns `None` if no such service is
+    /// running.
     pub fn step(&self) -> Option<NextStep> {
         match &mut *self.running.lock() {
             Some(RunningService::Manual(service)) => Some(service.step()),

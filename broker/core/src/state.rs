@@ -392,8 +392,8 @@ impl BrokerState {
         Ok(result)
     }
 
-    /// The same wait for changes of topics, groups and users, outside of a dledger group. `epoch` is
-    /// [`PendingSendAckTable::epoch`] from before them.
+    /// The same wait for changes of topics, groups and users, outside of a dledger group. `epoch`
+    /// is [`PendingSendAckTable::epoch`] from before them.
     pub async fn confirm_metadata(self: &Arc<Self>, epoch: u64) -> Result<(), DurabilityError> {
         if self.metadata.committer.is_shared() {
             return Ok(());
@@ -581,9 +581,9 @@ impl BrokerState {
         )
     }
 
-    /// Called when a master's log may lose messages that are not committed. Answers their sends with
-    /// "outcome unknown". The log is known to be committed up to `committed`, or else up to the
-    /// store's confirm offset, which follows later while another thread is writing.
+    /// Called when a master's log may lose messages that are not committed. Answers their sends
+    /// with "outcome unknown". The log is known to be committed up to `committed`, or else up to
+    /// the store's confirm offset, which follows later while another thread is writing.
     pub fn mark_unknown_behind(&self, committed: u64) {
         let mut marks = self.store.watermarks();
         marks.confirm = marks.confirm.max(committed);

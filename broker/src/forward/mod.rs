@@ -241,7 +241,8 @@ impl Drop for RequestForwarder {
     }
 }
 
-/// Longest wait of a request for a master: 2 s by default, because stock producers give up after 3 s.
+/// Longest wait of a request for a master: 2 s by default, because stock producers give up after 3
+/// s.
 fn max_hold(broker: &BrokerState) -> Duration {
     broker.node.settings.election_timeout.duration()
 }

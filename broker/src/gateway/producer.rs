@@ -175,7 +175,8 @@ impl GrpcGateway {
         Ok(entries)
     }
 
-    /// Counts messages that wait for another broker. Long requests are counted since they were read.
+    /// Counts messages that wait for another broker. Long requests are counted since they were
+    /// read.
     #[cold]
     pub(super) fn reserve_for_wait(
         &self,

@@ -191,7 +191,8 @@ pub(super) struct GrpcSession {
     pub(super) forwarder: Mutex<RequestForwarder>,
     /// `forwarder` may have a link. Otherwise a master need not lock it.
     pub(super) has_forwarded: AtomicBool,
-    /// Keeps its changes of subscriptions in their order. Node's client does not wait for the first.
+    /// Keeps its changes of subscriptions in their order. Node's client does not wait for the
+    /// first.
     pub(super) lite_changes: tokio::sync::Mutex<()>,
     /// For messages that belong to other broker groups.
     pub(super) links: GroupLinks,
@@ -337,7 +338,8 @@ impl GrpcSession {
         Some(command)
     }
 
-    /// Notes that the client sends to a topic, if it may and there is room. Returns whether that is new.
+    /// Notes that the client sends to a topic, if it may and there is room. Returns whether that is
+    /// new.
     pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
         let publishes = &mut self.profile.lock().publishes;
         !publishes.contains(topic)

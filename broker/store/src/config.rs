@@ -108,7 +108,8 @@ pub struct StoreConfig {
     /// [`MessageStore::step`](crate::MessageStore::step). For simulations. Default: true.
     pub background_threads: bool,
     /// With true, retention deletes nothing before
-    /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard). Default: false.
+    /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard). Default:
+    /// false.
     pub requires_deletion_guard: bool,
 }
 

@@ -27,10 +27,10 @@ pub struct ReplicaRoleInfo {
 /// Adds the reports of dledger members, and their lag as the leader reports it.
 pub fn apply_dledger_status(
     found: &mut BTreeMap<String, ReplicaRoleInfo>,
-    said: &BTreeMap<String, DLedgerStatus>,
+    statuses: &BTreeMap<String, DLedgerStatus>,
 ) {
-    for (address, own) in said {
-        let of_group = said.values().filter(|other| other.group == own.group);
+    for (address, own) in statuses {
+        let of_group = statuses.values().filter(|other| other.group == own.group);
         let leader = of_group
             .filter(|other| other.state == DLedgerState::Leader)
             .max_by_key(|other| other.term);
@@ -126,7 +126,7 @@ mod tests {
             (format!("{id}:1"), status)
         };
         // n0 was leader and has not noticed yet that it was replaced.
-        let said = BTreeMap::from([
+        let statuses = BTreeMap::from([
             says("n0", DLedgerState::Leader, 3, &[("n2", 9)]),
             says("n1", DLedgerState::Leader, 4, &[("n0", 5), ("n2", 7)]),
             says("n2", DLedgerState::Follower, 4, &[]),
@@ -139,7 +139,7 @@ mod tests {
                 ..ReplicaRoleInfo::default()
             },
         )]);
-        apply_dledger_status(&mut found, &said);
+        apply_dledger_status(&mut found, &statuses);
         let of = |address: &str| {
             let standing = &found[address];
             (

@@ -163,7 +163,7 @@ pub struct RaftStatus {
     /// Whether the member may vote and acknowledge.
     pub standing: RaftMemberRecoveryState,
     /// Why this member must not lead, if so.
-    pub unfit: Option<LeaderIneligibility>,
+    pub ineligibility: Option<LeaderIneligibility>,
     /// First index in the log.
     pub first: u64,
     /// Last index in the log.
@@ -303,7 +303,7 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     /// Other members that reported that they may not vote or acknowledge.
     unsure: BTreeSet<u64>,
     /// Other members that reported that they must not lead.
-    unfit_others: BTreeSet<u64>,
+    ineligible_peers: BTreeSet<u64>,
     /// Whether this member is about to stop.
     retired: bool,
     /// The log counts as full before this tick.
@@ -311,7 +311,7 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     /// The last persisted index, and the last tick at which it moved or was the end of the log.
     progress: (u64, u64),
     /// The tick since which this member must not lead.
-    unfit_at: Option<u64>,
+    ineligible_since: Option<u64>,
     /// The current election time-out in ticks, and the term and role for which it was drawn.
     draw: usize,
     drawn_for: (u64, StateRole, u64),
@@ -432,11 +432,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             rejoined: BTreeMap::new(),
             barriers: BTreeMap::new(),
             unsure: BTreeSet::new(),
-            unfit_others: BTreeSet::new(),
+            ineligible_peers: BTreeSet::new(),
             retired: false,
             room_at: 0,
             progress: (0, 0),
-            unfit_at: None,
+            ineligible_since: None,
             draw: 0,
             drawn_for: (0, StateRole::Leader, 0),
             random: settings.seed ^ settings.id.wrapping_mul(0x9e37_79b9_7f4a_7c15),
@@ -600,7 +600,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                         matched: p.matched,
                         active: self.active(id),
                         recovered: !self.unsure.contains(&id),
-                        fit: !self.unfit_others.contains(&id),
+                        fit: !self.ineligible_peers.contains(&id),
                     }),
             );
             members.sort_unstable_by_key(|m| m.id);
@@ -609,7 +609,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             id: self.id,
             role: self.role(),
             standing: store.hard.standing,
-            unfit: self.ineligibility(),
+            ineligibility: self.ineligibility(),
             first: store.log.base().index + 1,
             last: store.log.last_index(),
             persisted: store.log.persisted(),
@@ -797,7 +797,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         if leads && self.leading.is_none() {
             // The leader's first entry follows everything in its log.
             self.leading = Some((self.raw.raft.term, self.log().last_index() + 1));
-            (self.offer_at, self.unfit_at) = match self.unfit_at {
+            (self.offer_at, self.ineligible_since) = match self.ineligible_since {
                 None => (self.ticks + FIRST_OFFER_TICKS, None),
                 // It was elected although it must not lead, mostly because no other member could
                 // be.
@@ -852,7 +852,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 let due = self.opened && self.ticks >= self.offer_at;
                 if let Some(to) = self.transferee().filter(|_| due) {
                     let taken = self.transfer(to).is_ok();
-                    let again = if taken && self.unfit_at.is_none() {
+                    let again = if taken && self.ineligible_since.is_none() {
                         PREFER_TICKS
                     } else {
                         OFFER_TICKS

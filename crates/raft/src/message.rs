@@ -120,7 +120,7 @@ pub struct RaftPeerMessage {
     /// The sender began with an empty volume, so it has forgotten its votes too.
     pub blank: bool,
     /// The sender must not lead now ([`super::member::LeaderIneligibility`]).
-    pub unfit: bool,
+    pub is_ineligible: bool,
     /// The receiver sends this back unchanged. It has at most [`MAX_CONTEXT`] bytes.
     pub context: Vec<u8>,
     /// Only in a message of the type [`RaftPeerMessageType::Snapshot`].
@@ -148,7 +148,7 @@ impl RaftPeerMessage {
             all_voted: false,
             unsure: false,
             blank: false,
-            unfit: false,
+            is_ineligible: false,
             context: Vec::new(),
             snapshot: None,
             entries: Vec::new(),
@@ -169,7 +169,7 @@ impl RaftPeerMessage {
             | u8::from(self.unsure) << 2
             | u8::from(self.blank) << 3
             | u8::from(self.snapshot.is_some()) << 4
-            | u8::from(self.unfit) << 5;
+            | u8::from(self.is_ineligible) << 5;
         out.extend_from_slice(&[VERSION, self.kind as u8, flags]);
         for n in [
             self.from,
@@ -231,7 +231,7 @@ impl RaftPeerMessage {
         m.all_voted = flags & 2 != 0;
         m.unsure = flags & 4 != 0;
         m.blank = flags & 8 != 0;
-        m.unfit = flags & 32 != 0;
+        m.is_ineligible = flags & 32 != 0;
         let context = r.u8()? as usize;
         if m.from == 0 || m.to == 0 || m.term == 0 || context > MAX_CONTEXT {
             return None;
@@ -294,7 +294,7 @@ mod tests {
     fn message() -> RaftPeerMessage {
         let mut m = RaftPeerMessage::new(RaftPeerMessageType::Append, 1, 2);
         (m.session, m.term, m.log_term, m.index, m.commit) = (5, 9, 3, 100, 90);
-        (m.all_voted, m.unfit) = (true, true);
+        (m.all_voted, m.is_ineligible) = (true, true);
         m.context = b"abc".to_vec();
         m.entries = (0..3)
             .map(|i| RaftEntryDescriptor {

@@ -17,7 +17,7 @@ pub struct LogThrottle(Option<FailureStreak>);
 #[derive(Clone, Debug)]
 struct FailureStreak {
     since: Instant,
-    told: Instant,
+    logged_at: Instant,
     reason: String,
 }
 
@@ -27,16 +27,16 @@ impl LogThrottle {
         let Some(failing) = &mut self.0 else {
             self.0 = Some(FailureStreak {
                 since: now,
-                told: now,
+                logged_at: now,
                 reason: reason.to_owned(),
             });
             return true;
         };
-        let silent = now.saturating_duration_since(failing.told);
+        let silent = now.saturating_duration_since(failing.logged_at);
         let due =
             silent >= REPEAT_INTERVAL || (failing.reason != reason && silent >= MIN_LOG_INTERVAL);
         if due {
-            failing.told = now;
+            failing.logged_at = now;
             reason.clone_into(&mut failing.reason);
         }
         due
@@ -59,10 +59,10 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut outage = LogThrottle::default();
         assert_eq!(outage.record_success(at(0)), None, "it never failed");
-        let told: Vec<u64> = (1..=130)
+        let logged_at: Vec<u64> = (1..=130)
             .filter(|s| outage.record_failure(at(*s), "refused"))
             .collect();
-        assert_eq!(told, [1, 61, 121]);
+        assert_eq!(logged_at, [1, 61, 121]);
         assert_eq!(
             outage.record_success(at(131)),
             Some(Duration::from_secs(130))
@@ -75,12 +75,12 @@ mod tests {
     fn another_reason_is_told_soon_but_two_that_take_turns_fill_no_log() {
         let start = Instant::now();
         let mut outage = LogThrottle::default();
-        let told = (0..60)
+        let logged_at = (0..60)
             .filter(|s| {
                 let reason = ["refused", "unknown host"][usize::from(s % 2 == 1)];
                 outage.record_failure(start + Duration::from_secs(*s), reason)
             })
             .count();
-        assert!((2..=7).contains(&told), "{told}");
+        assert!((2..=7).contains(&logged_at), "{logged_at}");
     }
 }

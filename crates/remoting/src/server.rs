@@ -157,8 +157,8 @@ async fn serve_tcp<S: RemotingService>(
             accepted = tokio::time::timeout(config.idle, tls.accept_or_log(stream)) => match accepted {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(RejectedTlsConnection { plain: Some(stream), .. })) => {
-                    let told = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
-                    return Box::pin(told).await;
+                    let refusing = crate::connection::run_over(connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
+                    return Box::pin(refusing).await;
                 }
                 Ok(Err(_)) | Err(_) => return,
             },

@@ -104,10 +104,10 @@ impl TlsRejectionLogThrottle {
     fn is_due(&mut self, address: IpAddr, now: Instant) -> bool {
         if self.0.len() >= MAX_LOGGED_ADDRESSES {
             self.0
-                .retain(|_, told| now.duration_since(*told) < REJECTION_LOG_INTERVAL);
+                .retain(|_, logged_at| now.duration_since(*logged_at) < REJECTION_LOG_INTERVAL);
         }
         match self.0.get(&address) {
-            Some(told) => now.duration_since(*told) >= REJECTION_LOG_INTERVAL,
+            Some(logged_at) => now.duration_since(*logged_at) >= REJECTION_LOG_INTERVAL,
             None => self.0.len() < MAX_LOGGED_ADDRESSES,
         }
         .then(|| self.0.insert(address, now))

@@ -200,8 +200,8 @@ mod tests {
             ),
             (Some(cluster(to(), json!([]))), "has no brokers yet"),
         ] {
-            let said = targets(&one, cluster.as_ref()).unwrap_err();
-            assert!(said.contains(sentence), "{said}");
+            let message = targets(&one, cluster.as_ref()).unwrap_err();
+            assert!(message.contains(sentence), "{message}");
         }
     }
 

@@ -853,25 +853,25 @@ pub fn check_healthy(
     group: Option<&ObservedBrokerGroup>,
 ) -> Result<(), UnhealthyPod> {
     let name = &wanted.pod;
-    let said = observed.events.get(name);
-    let with = |sentence: String, said: Option<&String>| match said {
-        Some(said) => format!("{sentence}: {said}"),
+    let message = observed.events.get(name);
+    let with = |sentence: String, message: Option<&String>| match message {
+        Some(message) => format!("{sentence}: {message}"),
         None => sentence,
     };
     let Some(pod) = observed.pod(name) else {
-        return PodAvailability::Away.because(with(format!("{name} is being created"), said));
+        return PodAvailability::Away.because(with(format!("{name} is being created"), message));
     };
     if pod.terminating {
         let sentence = format!("{name} is being replaced");
         return PodAvailability::Away.because(with(sentence, pod.trouble.as_ref()));
     }
     if let Some(trouble) = &pod.trouble {
-        return PodAvailability::Nothing.because(with(format!("{name}: {trouble}"), said));
+        return PodAvailability::Nothing.because(with(format!("{name}: {trouble}"), message));
     }
     if !pod.ready {
         let not_ready = pod.server.as_ref().and_then(|s| s.not_ready.as_ref());
         return PodAvailability::Nothing
-            .because(with(format!("{name} is not ready"), not_ready.or(said)));
+            .because(with(format!("{name} is not ready"), not_ready.or(message)));
     }
     let Some(server) = &pod.server else {
         return PodAvailability::Unknown

@@ -753,7 +753,7 @@ fn degraded_condition(
             continue;
         }
         sentences.push(with_remedy(match observed.events.get(&pod.name) {
-            Some(said) => format!("{}: {trouble}: {said}", pod.name),
+            Some(message) => format!("{}: {trouble}: {message}", pod.name),
             None => format!("{}: {trouble}", pod.name),
         }));
     }
@@ -766,12 +766,12 @@ fn degraded_condition(
         if failing.iter().any(|pod| pod.name == wait.r#for) || sentences.contains(&wait.message) {
             continue;
         }
-        let said = observed.events.contains_key(&wait.r#for);
+        let message = observed.events.contains_key(&wait.r#for);
         let known = match pod {
             None => ("FailedCreate", REFUSED_WAIT_SECONDS),
             Some(_) => ("PodsFailing", NOT_STARTED_WAIT_SECONDS),
         };
-        if said && elapsed_seconds(wait, now) >= known.1 {
+        if message && elapsed_seconds(wait, now) >= known.1 {
             reason.get_or_insert(known.0);
             sentences.push(with_remedy(wait.message.clone()));
         } else if elapsed_seconds(wait, now) >= LONG_WAIT_SECONDS {

@@ -34,12 +34,16 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
         }),
     );
     let outcome = if let Some(end) = ends.iter().flatten().find(|end| end.exit_code != 0) {
-        let said = end
+        let message = end
             .message
             .as_deref()
             .or(end.reason.as_deref())
             .unwrap_or_default();
-        Some(Err(format!("exit code {}: {}", end.exit_code, said.trim())))
+        Some(Err(format!(
+            "exit code {}: {}",
+            end.exit_code,
+            message.trim()
+        )))
     } else if !ends.is_empty() && ends.iter().all(Option::is_some) {
         Some(Ok(()))
     } else {

@@ -73,13 +73,13 @@ pub(super) async fn latest_warnings(
                     .into_iter()
                     .flatten()
                     .collect();
-                let said = latest_message(&pod, &all, since - EVENT_SLACK_SECONDS)?;
+                let message = latest_message(&pod, &all, since - EVENT_SLACK_SECONDS)?;
                 let is_lost = about.iter().any(|(.., reason)| *reason == NODE_LOST);
-                let said = match node.filter(|_| is_lost) {
+                let message = match node.filter(|_| is_lost) {
                     Some(node) => format!("{NODE_LOST}: node {node} does not answer Kubernetes"),
-                    None => said,
+                    None => message,
                 };
-                Some((pod, said))
+                Some((pod, message))
             }
         });
     future::join_all(asked)
@@ -125,11 +125,11 @@ fn time(event: &Event) -> Option<Timestamp> {
 /// The newest message since the pod is missing. A message about this pod is preferred to one about
 /// another pod of its StatefulSet, which stops at the first pod that it cannot create.
 fn latest_message(pod: &str, events: &[Event], not_before: i64) -> Option<String> {
-    let told = events
+    let messages = events
         .iter()
         .filter_map(|event| Some((time(event)?, event.message.as_ref()?)))
         .filter(|(at, _)| at.as_second() >= not_before);
-    let (_, message) = told.max_by_key(|(at, message)| (message.contains(pod), *at))?;
+    let (_, message) = messages.max_by_key(|(at, message)| (message.contains(pod), *at))?;
     // "create Pod X in StatefulSet Y failed error: …"
     let reason = message.split_once(" failed error: ");
     Some(

@@ -469,8 +469,8 @@ pub(super) fn failure_reason(pod: &Pod) -> Option<String> {
     if let Some((container, waiting, reason)) = waiting {
         // The last output of the process is more useful than the message of Kubernetes about its
         // next attempt.
-        let said = termination_message(container).or_else(|| waiting.message.clone());
-        return Some(with_message(reason, said));
+        let message = termination_message(container).or_else(|| waiting.message.clone());
+        return Some(with_message(reason, message));
     }
     // Between two attempts, the kubelet may show the last failure for long instead of its pause.
     let has_failed = |state: &Option<ContainerState>| {

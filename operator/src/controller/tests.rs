@@ -448,8 +448,8 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
     }
     // This pod is itself outdated and unhealthy, so it restarts. No other pod does.
     assert_eq!(restarts(&fake), ["demo-broker-0-1"]);
-    let said = "a rolling restart goes on; demo-broker-0-1 has not caught up: it is more than 512 MiB behind";
-    assert_eq!(condition(&fake, "demo", "Ready").2, said);
+    let detail = "a rolling restart goes on; demo-broker-0-1 has not caught up: it is more than 512 MiB behind";
+    assert_eq!(condition(&fake, "demo", "Ready").2, detail);
     let row = &fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"][1];
     assert_eq!(
         (&row["role"], &row["inSync"], &row["ready"]),
@@ -1130,9 +1130,11 @@ fn backdate_waits(fake: &FakeKube, name: &str) {
 #[tokio::test]
 async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
     let fake = FakeKube::default();
-    let said = "pods \"x\" is forbidden: violates PodSecurity \"restricted:latest\"";
+    let detail = "pods \"x\" is forbidden: violates PodSecurity \"restricted:latest\"";
     for set in ["demo-broker-1", "demo-namesrv"] {
-        fake.state().no_pods.insert(set.to_owned(), said.to_owned());
+        fake.state()
+            .no_pods
+            .insert(set.to_owned(), detail.to_owned());
     }
     fake.user_applies("demo", multi_master());
     let context = fake.context();
@@ -1146,11 +1148,11 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "FailedCreate"));
     assert!(
-        message.contains(&format!("demo-broker-1-0 is being created: {said}")),
+        message.contains(&format!("demo-broker-1-0 is being created: {detail}")),
         "{message}"
     );
     assert!(
-        message.contains(&format!("demo-namesrv-0 is being created: {said}")),
+        message.contains(&format!("demo-namesrv-0 is being created: {detail}")),
         "{message}"
     );
     fake.state().no_pods.clear();

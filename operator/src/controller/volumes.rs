@@ -231,12 +231,12 @@ async fn expand_claim(
             Ok(_) => {}
             // The claim was replaced meanwhile.
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
-            Err(kube::Error::Api(said)) if matches!(said.code, 403 | 422) => {
+            Err(kube::Error::Api(detail)) if matches!(detail.code, 403 | 422) => {
                 return Ok(VolumeExpansionState::Refused(RejectedSpecChange {
                     reason: "VolumeNotGrown",
                     message: format!(
                         "storage.size: {name} does not get {}: {}; it has {} and stays so until storage.size is one that Kubernetes accepts",
-                        step.to, said.message, step.from
+                        step.to, detail.message, step.from
                     ),
                 }));
             }
@@ -250,18 +250,18 @@ async fn expand_claim(
     let conditions = status
         .into_iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    let told: Vec<(&str, &str)> = conditions
+    let summaries: Vec<(&str, &str)> = conditions
         .map(|c| (c.type_.as_str(), c.message.as_deref().unwrap_or_default()))
         .collect();
     // The volume has the size. Its file system grows when a pod mounts it.
     if !is_mounted
-        && told
+        && summaries
             .iter()
             .any(|(kind, _)| *kind == FILE_SYSTEM_RESIZE_PENDING)
     {
         return Ok(VolumeExpansionState::Grown);
     }
-    let why = told
+    let why = summaries
         .iter()
         .map(|(_, message)| *message)
         .find(|m| !m.is_empty());

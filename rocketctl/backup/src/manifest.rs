@@ -44,8 +44,8 @@ pub struct BackupManifest {
     pub segment_size: u64,
     /// Position in the CommitLog behind the last message.
     pub end: u64,
-    /// Checksum of the last bytes of the log, see [`crate::plan::tail`], without the terms of a Raft
-    /// log. Shows whether a log is the continuation of this one.
+    /// Checksum of the last bytes of the log, see [`crate::plan::tail`], without the terms of a
+    /// Raft log. Shows whether a log is the continuation of this one.
     pub tail: String,
     /// The CommitLog, in order and without gaps. No part is in two files.
     pub log: Vec<BackupCommitLogPart>,

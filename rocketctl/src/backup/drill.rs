@@ -408,8 +408,8 @@ impl RestoredBroker {
         loop {
             if let Some(status) = self.process.try_wait()? {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                let said = log.lines().last().unwrap_or_default();
-                bail!("a broker does not start with the restored store ({status}): {said}");
+                let message = log.lines().last().unwrap_or_default();
+                bail!("a broker does not start with the restored store ({status}): {message}");
             }
             match self.ready().await {
                 Err(_) if began.elapsed() < START_TIMEOUT => {

@@ -469,7 +469,7 @@ async fn load_status(directory: LocalClusterDir) -> LocalClusterStatus {
             let elected = state
                 .pods
                 .iter()
-                .filter(|pod| pod.duty == Some(ConfiguredBrokerRole::Elected));
+                .filter(|pod| pod.configured_role == Some(ConfiguredBrokerRole::Elected));
             let members: Vec<&str> = elected.map(|pod| pod.address.as_str()).collect();
             broker_roles(&state.name_servers.join(";"), &members).await
         }
@@ -569,7 +569,7 @@ struct LocalPodProgress {
     phase: Option<LocalPodPhase>,
     revision: u64,
     restarts: u32,
-    told: String,
+    message: String,
 }
 
 impl LocalPodProgress {
@@ -578,7 +578,7 @@ impl LocalPodProgress {
             phase: Some(pod.phase),
             revision: pod.revision,
             restarts: pod.restarts,
-            told: pod.message.clone(),
+            message: pod.message.clone(),
         }
     }
 }
@@ -626,7 +626,7 @@ impl LocalPodProgressPrinter {
                     .ready_after_ms
                     .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
                     .unwrap_or_default();
-                let what = match pod.duty {
+                let what = match pod.configured_role {
                     None => "ready",
                     Some(ConfiguredBrokerRole::Slave) => "registered as slave",
                     Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => {
@@ -650,9 +650,9 @@ impl LocalPodProgressPrinter {
             }
             let waits = matches!(pod.phase, LocalPodPhase::Starting | LocalPodPhase::Pending)
                 && !pod.message.is_empty();
-            if waits && self.started.elapsed() > EXPLAIN_WAIT_AFTER && seen.told != pod.message {
+            if waits && self.started.elapsed() > EXPLAIN_WAIT_AFTER && seen.message != pod.message {
                 line(&coloured("…", Colour::Yellow), &pod.message);
-                seen.told.clone_from(&pod.message);
+                seen.message.clone_from(&pod.message);
             }
             (seen.phase, seen.revision, seen.restarts) =
                 (Some(pod.phase), pod.revision, pod.restarts);

@@ -58,7 +58,7 @@ pub(crate) struct LocalPod {
     pub(crate) name: String,
     pub(crate) program: ServerKind,
     /// `None` for a name server.
-    pub(crate) duty: Option<ConfiguredBrokerRole>,
+    pub(crate) configured_role: Option<ConfiguredBrokerRole>,
     /// Hash of its file in the ConfigMap. The process reports that of the file with local paths.
     pub(crate) config_hash: Option<String>,
     pub(crate) args: Vec<String>,
@@ -390,9 +390,9 @@ fn make_pod(
             LOCAL_DRAIN_MS.to_owned(),
         );
     }
-    let told = |key: &str| config.as_ref().and_then(|c| c.get(key));
+    let value_of = |key: &str| config.as_ref().and_then(|c| c.get(key));
     let peers = || format!("{PEERS} of {}", pod.name);
-    let mut members = match told(PEERS) {
+    let mut members = match value_of(PEERS) {
         Some(text) => members_of(text).with_context(peers)?,
         None => BTreeMap::new(),
     };
@@ -400,11 +400,11 @@ fn make_pod(
         // A host name cannot contain a port, so on a single address the lists contain addresses.
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
-        if let Some(text) = told(CONTROLLER_PEERS) {
+        if let Some(text) = value_of(CONTROLLER_PEERS) {
             let peers = local_members(text, placed, addresses).context(CONTROLLER_PEERS)?;
             env.insert(environment_name(CONTROLLER_PEERS), peer_list(&peers));
         }
-        if let Some(text) = told(CONTROLLER_ADDRESSES) {
+        if let Some(text) = value_of(CONTROLLER_ADDRESSES) {
             let local = |target| Ok(local_address(target, placed, addresses)?.to_string());
             let list: Result<Vec<String>> = text.split(';').map(local).collect();
             let list = list.context(CONTROLLER_ADDRESSES)?.join(";");
@@ -421,15 +421,18 @@ fn make_pod(
             }
             let mut list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
             // Those of a cluster that moves in follow the name of our own.
-            let others = told("namesrvAddr").unwrap_or_default().split(';').skip(1);
+            let others = value_of("namesrvAddr")
+                .unwrap_or_default()
+                .split(';')
+                .skip(1);
             list.extend(others.map(str::to_owned));
             env.insert(NAME_SERVERS_VARIABLE.to_owned(), list.join(";"));
-            if let Some(master) = told(MASTER) {
+            if let Some(master) = value_of(MASTER) {
                 let here = local_address(master, placed, addresses)
                     .with_context(|| format!("{MASTER}: {master}"))?;
                 env.insert(environment_name(MASTER), here.to_string());
             }
-            if let Some(text) = told(PEERS) {
+            if let Some(text) = value_of(PEERS) {
                 // While a group grows, its file also lists members that have no pod yet.
                 let size = placed
                     .iter()
@@ -441,7 +444,7 @@ fn make_pod(
             }
         }
     }
-    let duty = (config.as_ref())
+    let configured_role = (config.as_ref())
         .filter(|_| pod.program == ServerKind::Broker)
         .map(configured_role);
     let containers = backup::LocalContainerPlanner {
@@ -457,7 +460,7 @@ fn make_pod(
         backup: containers.plan(BACKUP)?,
         name: pod.name.clone(),
         program: pod.program,
-        duty,
+        configured_role,
         config_hash: objects
             .config_of(&pod.name)
             .map(|text| config_hash(text.as_bytes())),
@@ -804,7 +807,7 @@ mod tests {
         let plan = planned("{mode: 2m-2s-async}", shared());
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
-        assert_eq!(slave.duty, Some(ConfiguredBrokerRole::Slave));
+        assert_eq!(slave.configured_role, Some(ConfiguredBrokerRole::Slave));
         let master = plan.pods.iter().find(|p| p.name == "demo-broker-1-0");
         let replication = &master.unwrap().env["ROCKETMQ_HA_LISTEN_PORT"];
         assert_eq!(
@@ -815,7 +818,7 @@ mod tests {
         let members: Vec<&LocalPod> = plan
             .pods
             .iter()
-            .filter(|p| p.duty == Some(ConfiguredBrokerRole::Elected))
+            .filter(|p| p.configured_role == Some(ConfiguredBrokerRole::Elected))
             .collect();
         assert_eq!(members.len(), 3);
         for member in members {
@@ -841,18 +844,19 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gives_a_broker_its_duty() {
-        let duty = |text: &str| configured_role(&Properties::parse(text.as_bytes()).unwrap());
+    fn a_file_gives_a_broker_its_role() {
+        let configured_role =
+            |text: &str| configured_role(&Properties::parse(text.as_bytes()).unwrap());
         assert_eq!(
-            duty("brokerName=a\nbrokerRole=SLAVE\n"),
+            configured_role("brokerName=a\nbrokerRole=SLAVE\n"),
             ConfiguredBrokerRole::Slave
         );
         assert_eq!(
-            duty("brokerRole=SYNC_MASTER\n"),
+            configured_role("brokerRole=SYNC_MASTER\n"),
             ConfiguredBrokerRole::Master
         );
         assert_eq!(
-            duty("brokerRole=SLAVE\nenableDLegerCommitLog=true\n"),
+            configured_role("brokerRole=SLAVE\nenableDLegerCommitLog=true\n"),
             ConfiguredBrokerRole::Elected
         );
     }

@@ -82,7 +82,7 @@ pub(crate) async fn supervise(
                     p.since = now_ms();
                     p.ready_after_ms = None;
                     p.revision = revision;
-                    p.duty = pod.duty;
+                    p.configured_role = pod.configured_role;
                     p.address = pod.address.to_string();
                 });
                 let crash = tokio::select! {
@@ -303,8 +303,8 @@ async fn stop(
         .id()
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
-    let told = pid.is_some_and(|pid| kill_process(pid, Signal::TERM).is_ok());
-    if told {
+    let is_signalled = pid.is_some_and(|pid| kill_process(pid, Signal::TERM).is_ok());
+    if is_signalled {
         let impatient = async {
             while !matches!(*desired.borrow_and_update(), DesiredLocalPodState::Kill) {
                 if desired.changed().await.is_err() {

@@ -37,12 +37,12 @@ pub(crate) async fn broker_roles(
         let end = u64::try_from(stats.commit_log_max_offset?).ok()?;
         Some((address.clone(), end))
     }));
-    let said = join_all(members.iter().map(async |address| {
+    let statuses = join_all(members.iter().map(async |address| {
         let status = admin.dledger_status(address).await.ok()?;
         Some(((*address).to_owned(), status))
     }));
-    let (ends, said) = futures::join!(ends, said);
+    let (ends, statuses) = futures::join!(ends, statuses);
     let mut found = combine(&table, &ends.into_iter().flatten().collect());
-    apply_dledger_status(&mut found, &said.into_iter().flatten().collect());
+    apply_dledger_status(&mut found, &statuses.into_iter().flatten().collect());
     found
 }

@@ -135,7 +135,7 @@ impl LocalClusterSupervisor {
         let status_store = self.status_store.clone();
         let mut next = Some(manifest);
         loop {
-            let told = {
+            let signal = {
                 let applying = async {
                     if let Some(manifest) = next.take()
                         && let Err(error) = self.apply(&manifest).await
@@ -148,12 +148,12 @@ impl LocalClusterSupervisor {
                 loop {
                     tokio::select! {
                         () = &mut applying, if !applied => applied = true,
-                        told = signals.next() => break told,
+                        signal = signals.next() => break signal,
                         _ = version.changed() => show(&status_store.state()),
                     }
                 }
             };
-            match told {
+            match signal {
                 SupervisorSignal::Stop => break,
                 SupervisorSignal::Apply => next = self.reload_manifest(),
             }
@@ -194,7 +194,7 @@ impl LocalClusterSupervisor {
             s.pods.push(LocalPodState {
                 name: pod.name.clone(),
                 program: pod.program.command().to_owned(),
-                duty: pod.duty,
+                configured_role: pod.configured_role,
                 address: pod.address.to_string(),
                 grpc: pod.grpc.map(|address| address.to_string()),
                 phase: LocalPodPhase::Pending,
@@ -297,7 +297,7 @@ const LAST_TO_STOP: u8 = 2;
 /// Pods of one stage stop at the same time. The members of a group that elects its master are in
 /// one stage, because the master may change at any moment.
 fn shutdown_stage(pod: &LocalPod) -> u8 {
-    match pod.duty {
+    match pod.configured_role {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,
         Some(ConfiguredBrokerRole::Slave) => 1,
         None => LAST_TO_STOP,

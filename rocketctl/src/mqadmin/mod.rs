@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn wrong_use_is_told_before_anything_is_asked() {
-        for (text, told) in [
+        for (text, expected) in [
             ("mqadmin updateTopic -t T", "--brokerAddr"),
             ("mqadmin deleteTopic -t T", "--clusterName"),
             ("mqadmin createUser -u me", "--password"),
@@ -458,8 +458,8 @@ mod tests {
             ("mqadmin clusterLst", "clusterList"),
         ] {
             let error = parsed(text).err().map(|e| (e.exit_code(), e.to_string()));
-            let (code, said) = error.unwrap_or_default();
-            assert!(code == 2 && said.contains(told), "{text}: {said}");
+            let (code, message) = error.unwrap_or_default();
+            assert!(code == 2 && message.contains(expected), "{text}: {message}");
         }
     }
 

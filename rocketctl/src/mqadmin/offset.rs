@@ -178,10 +178,10 @@ async fn by_time(call: MqadminCommandContext) -> Result<()> {
         -1 => OffsetResetTarget::End,
         ms => OffsetResetTarget::Time(ms),
     };
-    let (listing, told) = reset(&call, target, &RESET).await?;
+    let (listing, is_reset_by_broker) = reset(&call, target, &RESET).await?;
     call.output.show(&listing.json(), || {
-        let (begin, name) = if told { ("start reset", "group") } else { ("reset", "consumerGroup") };
-        let comma = if told { "," } else { "" };
+        let (begin, name) = if is_reset_by_broker { ("start reset", "group") } else { ("reset", "consumerGroup") };
+        let comma = if is_reset_by_broker { "," } else { "" };
         say!("{begin} consumer offset by specified{comma} {name}[{group}], topic[{topic}], force[{force}], timestamp(string)[{text}], timestamp(long)[{time}]");
         crate::output::print(&listing.text());
     })

@@ -256,7 +256,7 @@ pub(crate) struct LocalPodState {
     /// The role according to the broker's file. In a dledger group only the brokers know the
     /// current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) duty: Option<ConfiguredBrokerRole>,
+    pub(crate) configured_role: Option<ConfiguredBrokerRole>,
     pub(crate) address: String,
     /// The address for gRPC clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -230,8 +230,8 @@ impl TimerMessageService {
         &self.settings
     }
 
-    /// The service, for masters and slaves. When it stops, it stores the progress, also in the files
-    /// for Apache's broker.
+    /// The service, for masters and slaves. When it stops, it stores the progress, also in the
+    /// files for Apache's broker.
     pub fn service(self: &Arc<Self>) -> impl Service + use<> {
         TimerDelivery {
             timers: Arc::clone(self),

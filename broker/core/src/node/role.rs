@@ -1,5 +1,6 @@
 //! The current role of the broker in its group. The configuration sets it once (master or slave);
-//! in a dledger group and in controller mode, elections change it. Only [`crate::leadership`] writes it.
+//! in a dledger group and in controller mode, elections change it. Only [`crate::leadership`]
+//! writes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -331,7 +331,8 @@ impl PopLeaseTable {
         *generation
     }
 
-    /// Sets leases that were read from the log. Returns false if the table was cleared since `generation`.
+    /// Sets leases that were read from the log. Returns false if the table was cleared since
+    /// `generation`.
     ///
     /// Nobody could renew leases while there was no master. So those with a holder last at least
     /// until `held_until`, and wait for [`Self::claim`].

@@ -411,7 +411,7 @@ impl DLedgerHandle {
                 Some(m) => (m.matched, m.active, m.recovered, m.fit),
                 None if id == status.id => {
                     let sure = status.standing == RaftMemberRecoveryState::Recovered;
-                    (status.persisted, true, sure, status.unfit.is_none())
+                    (status.persisted, true, sure, status.ineligibility.is_none())
                 }
                 None => (0, false, false, false),
             };
@@ -450,7 +450,7 @@ impl DLedgerHandle {
         match self.status() {
             None => Err("this member of the dledger group is starting".to_owned()),
             Some(RaftStatus {
-                unfit: Some(LeaderIneligibility::Stalled),
+                ineligibility: Some(LeaderIneligibility::Stalled),
                 ..
             }) => Err(LeaderIneligibility::Stalled.to_string()),
             Some(s) => match (s.role.role, s.standing) {

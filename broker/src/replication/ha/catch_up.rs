@@ -280,7 +280,8 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
     leadership.lead(prepared, 0);
 }
 
-/// The slaves that any name server lists: broker ids by address for clients. `None` if none answers.
+/// The slaves that any name server lists: broker ids by address for clients. `None` if none
+/// answers.
 pub(super) async fn registered_slaves(
     broker: &BrokerState,
     client: RemotingClient,

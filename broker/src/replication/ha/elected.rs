@@ -169,7 +169,8 @@ impl AssignmentTask<'_> {
     }
 
     /// Takes no more requests, lets the slaves get the log with the last offsets, and resigns. A
-    /// slave that does not get it leaves the in-sync set first, so this member may be elected again.
+    /// slave that does not get it leaves the in-sync set first, so this member may be elected
+    /// again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let (broker, failover) = (&self.node.broker, self.failover);
         tracing::info!(

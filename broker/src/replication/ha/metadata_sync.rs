@@ -163,8 +163,8 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Copies in rounds from one master until the caller ends it. `reported` is the master's address
-    /// according to the name servers.
+    /// Copies in rounds from one master until the caller ends it. `reported` is the master's
+    /// address according to the name servers.
     async fn follow(&mut self, reported: &str) {
         let mut round: u32 = 0;
         let mut failed: u32 = 0;

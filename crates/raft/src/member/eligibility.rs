@@ -67,7 +67,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Whether another voter could take over, as far as this member knows.
     pub(super) fn may_lead(&self, id: u64) -> bool {
-        self.active(id) && !self.unsure.contains(&id) && !self.unfit_others.contains(&id)
+        self.active(id) && !self.unsure.contains(&id) && !self.ineligible_peers.contains(&id)
     }
 
     pub(super) fn watch_progress(&mut self) {
@@ -79,12 +79,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     fn note_fitness(&mut self) {
-        match (self.ineligibility(), self.unfit_at) {
+        match (self.ineligibility(), self.ineligible_since) {
             (Some(_), None) => {
-                self.unfit_at = Some(self.ticks);
+                self.ineligible_since = Some(self.ticks);
                 self.offer_at = self.ticks;
             }
-            (None, Some(_)) => self.unfit_at = None,
+            (None, Some(_)) => self.ineligible_since = None,
             _ => {}
         }
     }
@@ -106,7 +106,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Lets a leader step down that must not lead and could not transfer the leadership within an
     /// election time-out, if enough other members can elect one of themselves.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
-        let Some((_, since)) = self.leading.zip(self.unfit_at) else {
+        let Some((_, since)) = self.leading.zip(self.ineligible_since) else {
             return Ok(());
         };
         let voters = &self.conf().voters;

@@ -33,10 +33,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         } else {
             self.unsure.remove(&m.from);
         }
-        if m.unfit && self.conf().contains(m.from) {
-            self.unfit_others.insert(m.from);
+        if m.is_ineligible && self.conf().contains(m.from) {
+            self.ineligible_peers.insert(m.from);
         } else {
-            self.unfit_others.remove(&m.from);
+            self.ineligible_peers.remove(&m.from);
         }
         // Followers learn the commit index with the next entries or the next heartbeat, which
         // halves the number of messages. Members that may not acknowledge take it from entries
@@ -206,13 +206,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     pub(super) fn send(&mut self, mut m: RaftPeerMessage) {
-        let unfit = self.unfit_at.is_some();
+        let is_ineligible = self.ineligible_since.is_some();
         let hard = &self.raw.store().hard;
         m.session = hard.session;
         m.to_session = self.sessions.get(&m.to).copied().unwrap_or(0);
         m.unsure = hard.standing != RaftMemberRecoveryState::Recovered;
         m.blank = hard.standing == RaftMemberRecoveryState::Empty;
-        m.unfit = unfit;
+        m.is_ineligible = is_ineligible;
         m.all_voted = self.leading.is_some() && self.all_voted == Some(self.raw.raft.term);
         self.out.messages.push(m);
     }

@@ -38,7 +38,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let Some(progress) = progress else {
             return Err(RaftRequestError::Member(to));
         };
-        if self.unfit_others.contains(&to) {
+        if self.ineligible_peers.contains(&to) {
             return Err(RaftRequestError::Unfit(to));
         }
         let lag = raft.raft_log.last_index() - progress.matched;
@@ -79,7 +79,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// The member to which a leader offers the leadership by itself: the preferred leader, or any
     /// successor if this member must not lead.
     pub(super) fn transferee(&self) -> Option<u64> {
-        match self.unfit_at {
+        match self.ineligible_since {
             Some(_) => self.successor(),
             None => self.preferred.filter(|&to| to != self.id),
         }

@@ -22,7 +22,7 @@ pub(super) fn configure(
     objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
 ) -> Vec<BrokerConfigUpdate> {
-    let mut told = Vec::new();
+    let mut updates = Vec::new();
     let mut still_given: BTreeMap<i32, BTreeSet<String>> = BTreeMap::new();
     for place in desired_pods(cluster) {
         if place.component != ClusterComponent::Broker {
@@ -72,7 +72,7 @@ pub(super) fn configure(
             compare(key, value);
         }
         if !changes.is_empty() {
-            told.push(BrokerConfigUpdate {
+            updates.push(BrokerConfigUpdate {
                 pod: place.pod,
                 changes,
             });
@@ -92,7 +92,7 @@ pub(super) fn configure(
             set_dynamic_keys(map, all.into_iter());
         }
     }
-    told
+    updates
 }
 
 /// Takes the changes that end a broker's sends out of `updates` while they have to wait, and says

@@ -417,16 +417,16 @@ impl ObservedCluster {
     pub(super) fn follows(&self, name: &str, source: &ObservedSourceBroker) -> Result<(), String> {
         let lag = source.end - self.slave_end(name)?;
         let pod = self.pod(name);
-        let said = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());
+        let message = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());
         if lag > super::MAX_LAG_BYTES {
             Err(format!("{name} is {}", super::describe_lag(lag)))
-        } else if source.is_retired() || pod.is_some_and(|pod| pod.ready) && said.is_none() {
+        } else if source.is_retired() || pod.is_some_and(|pod| pod.ready) && message.is_none() {
             Ok(())
         } else {
             Err(format!(
                 "{name} does not follow {}: {}",
                 source.address,
-                said.unwrap_or("it is not ready")
+                message.unwrap_or("it is not ready")
             ))
         }
     }

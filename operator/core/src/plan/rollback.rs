@@ -387,7 +387,8 @@ impl ComponentRecord {
         let needs_other_room = good.resources != current.resources || good.pod != current.pod;
         let failure = state.failure(&pods, needs_other_room)?;
         let trouble = failure.pod.and_then(|pod| pod.trouble.as_deref());
-        let is_pull = trouble.is_some_and(|said| PULL_FAILURES.iter().any(|r| said.starts_with(r)));
+        let is_pull =
+            trouble.is_some_and(|detail| PULL_FAILURES.iter().any(|r| detail.starts_with(r)));
         if is_pull && good.image == current.image && good.pod == current.pod {
             // The last good settings need the same images from the same registry.
             return None;
@@ -515,20 +516,23 @@ impl<'a> ComponentState<'a> {
         let of_pod = |wanted: &DesiredPod| {
             let (name, pod) = (&wanted.pod, self.current_pod(wanted));
             let trouble = pod.and_then(|pod| pod.trouble.as_ref());
-            let said = trouble
+            let detail = trouble
                 .or(self.observed.events.get(name))
-                .map(|said| format!(": {said}"));
-            let said = said.unwrap_or_default();
+                .map(|detail| format!(": {detail}"));
+            let detail = detail.unwrap_or_default();
             let is_pending = self.observed.pod(name).is_none()
                 || pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
             let sends = self.cluster.rollout.send_failures.get(&wanted.group);
             let sends =
                 sends.filter(|_| self.component == ClusterComponent::Broker && pod.is_some());
             let (why, deadline) = if pod.is_some_and(crashes) {
-                (format!("{name} cannot run with the new settings{said}"), 0)
+                (
+                    format!("{name} cannot run with the new settings{detail}"),
+                    0,
+                )
             } else if is_pending && needs_other_room {
                 (
-                    format!("{name} does not start with the new settings{said}"),
+                    format!("{name} does not start with the new settings{detail}"),
                     START_DEADLINE_SECONDS,
                 )
             } else {

@@ -266,12 +266,12 @@ pub(super) fn masters(
     let of_group = |group: i32| {
         let pods = (0..MAX_REPLICAS_PER_GROUP)
             .map(|ordinal| names::broker_pod(&cluster.name, group, ordinal));
-        let mut told = pods.filter_map(|pod| {
+        let mut inventories = pods.filter_map(|pod| {
             let seen = observed.pod(&pod).filter(|seen| !seen.terminating)?;
             let inventory = seen.server.as_ref()?.inventory.clone()?;
             Some((pod, inventory))
         });
-        Some((group, told.next()?))
+        Some((group, inventories.next()?))
     };
     observed.groups().filter_map(of_group).collect()
 }
@@ -482,7 +482,7 @@ impl ScalingPlanner<'_> {
     fn leave(&mut self, group: i32) {
         let name = self.name(group);
         let own = self.master_of(group);
-        let told = own.and_then(|own| {
+        let inventories = own.and_then(|own| {
             let stay = self.masters_of(0..self.wanted)?;
             if stay.is_empty() {
                 Err("no other group answers".to_owned())
@@ -511,8 +511,8 @@ impl ScalingPlanner<'_> {
             self.scaling.scale_in = Some(scale_in);
             return;
         }
-        let ((from, own), stay) = match told {
-            Ok(told) => told,
+        let ((from, own), stay) = match inventories {
+            Ok(inventories) => inventories,
             Err(why) => {
                 scale_in.waiting = Some(match absent_since.map(|_| entry) {
                     Some(LostBrokerGroupEntry::Current) => format!(

@@ -402,7 +402,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
         }
     }
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-0"));
-    for (what, said) in [
+    for (what, message) in [
         (
             (1_i64 << 40) - (40 << 20),
             "demo-broker-1-1 has not caught up: it is more than 32 MiB behind",
@@ -420,7 +420,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
             .replication = ReplicationStatus::Slave { end: what };
         let plan = plan(&cluster, &observed);
         assert_eq!(restart(&plan), None);
-        assert_eq!(plan.waiting.as_deref(), Some(said));
+        assert_eq!(plan.waiting.as_deref(), Some(message));
     }
     // The master reports that this slave is not in sync.
     let mut away = observed.clone();

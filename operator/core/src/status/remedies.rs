@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn messages_of_kubernetes_have_their_remedies() {
-        for (said, remedy) in [
+        for (message, remedy) in [
             (
                 "pods \"x\" is forbidden: exceeded quota: few, requested: pods=1, used: pods=0, limited: pods=0",
                 "raise the ResourceQuota",
@@ -148,9 +148,9 @@ mod tests {
             ),
             ("ImagePullBackOff: no such image", "check spec.image"),
         ] {
-            let told = with_remedy(said.to_owned());
-            let (_, after) = told.split_once(". Remedy: ").unwrap();
-            assert!(after.contains(remedy), "{told}");
+            let completed = with_remedy(message.to_owned());
+            let (_, after) = completed.split_once(". Remedy: ").unwrap();
+            assert!(after.contains(remedy), "{completed}");
         }
         let unknown = "something else".to_owned();
         assert_eq!(with_remedy(unknown.clone()), unknown);

@@ -306,8 +306,10 @@ fn a_pod_that_kubernetes_refuses_is_told_with_what_it_said() {
     let cluster = cluster();
     let mut observed = healthy(&cluster);
     observed.pods.retain(|pod| pod.name != "demo-broker-0-0");
-    let said = "pods \"demo-broker-0-0\" is forbidden: exceeded quota: few".to_owned();
-    observed.events.insert("demo-broker-0-0".to_owned(), said);
+    let message = "pods \"demo-broker-0-0\" is forbidden: exceeded quota: few".to_owned();
+    observed
+        .events
+        .insert("demo-broker-0-0".to_owned(), message);
     let told = |before: Option<&RocketClusterStatus>, now: Time| {
         status(&plan(&cluster, &observed), &observed, before, &now)
     };
@@ -333,8 +335,10 @@ fn a_pod_on_a_lost_node_is_told_with_its_node_before_kubernetes_gives_it_up() {
         .find(|pod| pod.name == "demo-broker-0-0");
     let pod = pod.unwrap();
     (pod.ready, pod.server) = (false, None);
-    let said = "NodeNotReady: node node7 does not answer Kubernetes".to_owned();
-    observed.events.insert("demo-broker-0-0".to_owned(), said);
+    let message = "NodeNotReady: node node7 does not answer Kubernetes".to_owned();
+    observed
+        .events
+        .insert("demo-broker-0-0".to_owned(), message);
     let first = status(&plan(&cluster, &observed), &observed, Some(&before), &at(1));
     assert_eq!(condition(&first, DEGRADED).status, "False");
     let late = status(

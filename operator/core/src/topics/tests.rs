@@ -446,8 +446,8 @@ fn rules_of_the_definitions() {
             "spec.cleanupPolicy cannot be changed",
         ),
     ] {
-        let said = refused(spec.clone(), old);
-        assert!(said.contains(sentence), "{spec}: {said}");
+        let message = refused(spec.clone(), old);
+        assert!(message.contains(sentence), "{spec}: {message}");
     }
 }
 

@@ -175,7 +175,7 @@ mod tests {
     fn what_cannot_move_in_is_refused() {
         let migration = json!({"nameServers": ["old:9876"]});
         let wrong_name = json!({"nameServers": ["old:9876"], "takeOver": ["broker-a"]});
-        for (mode, broker, said) in [
+        for (mode, broker, message) in [
             (
                 "multi-master",
                 json!({"names": ["broker-1"]}),
@@ -198,7 +198,7 @@ mod tests {
             ),
         ] {
             let error = validate(&object(mode, broker), &OperatorDefaults::default()).unwrap_err();
-            assert!(error.to_string().contains(said), "{error}");
+            assert!(error.to_string().contains(message), "{error}");
         }
         let plain = object("multi-master", json!({}));
         let moving = object("multi-master", json!({"migration": migration}));

@@ -164,8 +164,8 @@ fn the_proxy_of_the_console_has_addresses_and_signs_everybody_in() {
             "with a proxy everybody has a user",
         ),
     ] {
-        let said = problems(&with(console));
-        assert!(said.contains(sentence), "{said}");
+        let message = problems(&with(console));
+        assert!(message.contains(sentence), "{message}");
     }
 }
 
@@ -498,14 +498,17 @@ fn what_is_asked_of_pods_and_windows_must_exist() {
         "demo-broker-0",
         "demo-namesrv-0",
     ] {
-        let said = problems(&spec("multi-master", pod, "UTC"));
+        let message = problems(&spec("multi-master", pod, "UTC"));
         assert!(
-            said.starts_with("spec.broker.fenced: there is no broker pod"),
-            "{pod}: {said}"
+            message.starts_with("spec.broker.fenced: there is no broker pod"),
+            "{pod}: {message}"
         );
     }
-    let said = problems(&spec("2m-2s-async", "demo-broker-0-0", "Berlin"));
-    assert!(said.contains("there is no time zone \"Berlin\""), "{said}");
+    let message = problems(&spec("2m-2s-async", "demo-broker-0-0", "Berlin"));
+    assert!(
+        message.contains("there is no time zone \"Berlin\""),
+        "{message}"
+    );
 }
 
 #[test]
@@ -515,10 +518,10 @@ fn the_sidecar_of_backups_has_its_name_for_itself() {
             "backup": {"to": "s3://backups"}, "pod": {"sidecars": [{"name": sidecar, "image": "x"}]}}}))
     };
     assert_eq!(problems(&spec("2m-2s-async", "logs")), "");
-    let said = problems(&spec("dledger", "backup"));
+    let message = problems(&spec("dledger", "backup"));
     assert!(
-        said.contains("the name backup belongs to the operator"),
-        "{said}"
+        message.contains("the name backup belongs to the operator"),
+        "{message}"
     );
 }
 
@@ -531,11 +534,11 @@ fn a_restore_needs_a_new_cluster_and_a_time() {
     for mode in ["2m-2s-sync", "dledger"] {
         assert_eq!(problems(&with(mode, sound.clone())), "");
     }
-    let said = problems(&with(
+    let message = problems(&with(
         "dledger",
         json!({"from": "s3://b", "at": "2026-13-31T12:00:00Z"}),
     ));
-    assert!(said.contains("there is no time 2026-13-31"), "{said}");
+    assert!(message.contains("there is no time 2026-13-31"), "{message}");
 
     let (restored, plain) = (
         with("2m-2s-sync", sound),
@@ -543,11 +546,11 @@ fn a_restore_needs_a_new_cluster_and_a_time() {
     );
     assert!(restored.validate_cel_update(&restored).is_ok());
     assert!(plain.validate_cel_update(&restored).is_ok());
-    let said = restored
+    let message = restored
         .validate_cel_update(&plain)
         .unwrap_err()
         .to_string();
-    assert!(said.contains("is for a new cluster"), "{said}");
+    assert!(message.contains("is for a new cluster"), "{message}");
     let both = json!({"from": "s3://b", "at": "2026-01-31T12:00:00Z", "backup": "x"});
     assert!(cel(&with("2m-2s-sync", both)).contains("only one of"));
 }

@@ -64,8 +64,8 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
         object.map_or(Value::Null, |object| object["status"].clone())
     };
     let status = step().await;
-    let said = status["conditions"][0]["message"].as_str().unwrap();
-    assert!(said.contains("no RocketCluster demo"), "{said}");
+    let message = status["conditions"][0]["message"].as_str().unwrap();
+    assert!(message.contains("no RocketCluster demo"), "{message}");
 
     fake.user_applies(
         "demo",

@@ -118,8 +118,8 @@ async fn nothing_is_taken_over_while_anything_is_missing_and_it_can_be_called_of
     let expect = async |keys: &str, message: &str| {
         rounds(&fake, 6).await;
         assert_eq!(source_keys(&fake, "broker-a"), keys);
-        let said = first_row(&fake)["message"].to_string();
-        assert!(said.contains(message), "{said}");
+        let detail = first_row(&fake)["message"].to_string();
+        assert!(detail.contains(message), "{detail}");
         assert_eq!(value(&fake, "0-0", "brokerRole"), "SLAVE");
     };
     lag(1 << 30);

@@ -110,8 +110,8 @@ async fn controller(
                 match result {
                     Err(Error::ObjectNotFound(cluster)) => {
                         let namespace = cluster.namespace.clone().unwrap_or_default();
-                        let told = report_missing_cluster(&shared, &namespace, &cluster.name).await;
-                        if let Err(error) = told {
+                        let reported = report_missing_cluster(&shared, &namespace, &cluster.name).await;
+                        if let Err(error) = reported {
                             tracing::warn!(namespace, cluster = cluster.name, %error, "status of topics not written");
                         }
                     }

@@ -124,8 +124,8 @@ impl Failover {
         self.wants_heartbeat.notify_one();
     }
 
-    /// Ends the leadership of this epoch, unless a member that could be elected lacks a part of what
-    /// is written. Returns whether it has ended.
+    /// Ends the leadership of this epoch, unless a member that could be elected lacks a part of
+    /// what is written. Returns whether it has ended.
     pub(super) fn resign(&self, epoch: u64) -> bool {
         // Without the lease, nothing that is written after this check is acknowledged.
         self.broker.replicas.set_marks(0, None, true);
@@ -278,7 +278,8 @@ impl Failover {
         Some(confirm.min(self.broker.store.written()))
     }
 
-    /// On a master: whether a member could be elected that lacks acknowledged messages before `end`.
+    /// On a master: whether a member could be elected that lacks acknowledged messages before
+    /// `end`.
     pub(super) fn could_lose(&self, end: u64) -> bool {
         let (config, mut member) = (self.broker.node.config(), self.member());
         let epoch = member.leading_epoch();
