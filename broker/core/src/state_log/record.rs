@@ -429,7 +429,7 @@ mod tests {
             "\n",
             r#"{"topicDeleted":{"topic":"T","position":null}}"#,
             "\n",
-            r#"{"queueLock":{"group":"G","queue":{"brokerName":"b","queueId":1,"topic":"T"},"clientId":"c"}}"#,
+            r#"{"queueLock":{"group":"G","queue":{"topic":"T","brokerName":"b","queueId":1},"clientId":"c"}}"#,
             "\n",
             r#"{"lightQueueEnds":{"prefix":"%LMQ%$T$","queues":[["a",3],["b",0]]}}"#,
             "\n"
