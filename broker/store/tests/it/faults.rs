@@ -146,6 +146,8 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
     disk.write.store(0, Ordering::SeqCst);
     wait(|| store.writable().is_ok());
     put(&store, "t", 0, b"after");
+    // The thread that has retried the write may still be the writer.
+    wait(|| store.max_offset("t", 0) == 3);
     let wanted: [&[u8]; 3] = [b"before", b"during", b"after"];
     assert_eq!(bodies(&store, "t", 0, 0), wanted);
     crash(store);
