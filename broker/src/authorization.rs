@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::plain::PlainAcl;
@@ -32,6 +32,7 @@ use protocol::message::{MessageRecordView, property};
 use protocol::{RemotingCommand, lite, request_code, response_code};
 use remoting::signature::SigningKey;
 use smallvec::{SmallVec, smallvec};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::request_error::RequestError;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::access::plain;
 use broker_core::access::plain::PlainAcl;
@@ -40,6 +40,7 @@ use store::{
 };
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::group_commit;
@@ -463,7 +464,7 @@ impl Broker {
         if !state.node.enter(BrokerLifecyclePhase::Draining) {
             return;
         }
-        let deadline = tokio::time::Instant::now() + state.node.settings.shutdown_grace_period;
+        let deadline = Instant::now() + state.node.settings.shutdown_grace_period;
         if self.context.group.get().is_some() {
             let context = Arc::clone(&self.context);
             let handed = tokio::task::spawn_blocking(move || {
@@ -480,7 +481,7 @@ impl Broker {
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
-        forward::drain(state, deadline.into_std() + drain).await;
+        forward::drain(state, deadline + drain).await;
         let state_log = Arc::clone(&state.state_log);
         let _ = tokio::task::spawn_blocking(move || state_log.tick()).await;
         ha::drain(state, deadline + drain).await;

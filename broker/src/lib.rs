@@ -5,6 +5,8 @@
 //! wait for the disk are in [`broker_core::ack`], and pulls that wait for messages in
 //! [`broker_core::longpolling`]. Nothing on a connection's task blocks.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub mod append;
 mod authorization;
 mod background;

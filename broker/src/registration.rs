@@ -168,10 +168,7 @@ impl NamesrvRegistrationTarget {
     }
 
     fn failed(&mut self, address: SocketAddr, error: &str) {
-        if self
-            .log_throttle
-            .record_failure(std::time::Instant::now(), error)
-        {
+        if self.log_throttle.record_failure(Instant::now(), error) {
             let name = match address.to_string() {
                 address if address == self.name => address,
                 address => format!("{} ({address})", self.name),
@@ -232,11 +229,11 @@ fn reported_master(
 
 /// How long the name servers have known no master for this slave.
 #[derive(Default)]
-struct MissingMasterTracker(Option<(std::time::Instant, LogThrottle)>);
+struct MissingMasterTracker(Option<(Instant, LogThrottle)>);
 
 impl MissingMasterTracker {
     /// Notes whether there is no master now. Returns whether that should be logged.
-    fn should_log(&mut self, lacks_master: bool, now: std::time::Instant) -> bool {
+    fn should_log(&mut self, lacks_master: bool, now: Instant) -> bool {
         if !lacks_master {
             self.0 = None;
             return false;
@@ -393,7 +390,7 @@ impl NamesrvRegistrationWorker {
                 Err(error) => {
                     self.note_error(format!("cannot resolve {name}: {error}"));
                     let log_throttle = self.unresolved.entry(name.clone()).or_default();
-                    if log_throttle.record_failure(now.into_std(), &error) {
+                    if log_throttle.record_failure(now, &error) {
                         tracing::warn!(
                             "not registered with the name server {name} of namesrvAddr: {error}. Clients that use it do not find this broker's topics. The broker keeps trying. Write host:port, several separated by a semicolon, such as namesrvAddr=10.0.0.1:9876;10.0.0.2:9876"
                         );
@@ -610,9 +607,7 @@ impl NamesrvRegistrationWorker {
         server.in_flight = false;
         match result {
             Ok(registered) => {
-                let down = server
-                    .log_throttle
-                    .record_success(std::time::Instant::now());
+                let down = server.log_throttle.record_success(Instant::now());
                 if !server.is_registered() || server.broker_id != broker_id {
                     let after = down.map(tracing::field::debug);
                     tracing::info!(%address, broker_id, after, "registered with the name server");
@@ -684,12 +679,12 @@ impl NamesrvRegistrationWorker {
                 *known = reported;
             }
         });
-        self.warn_without_master(broker, std::time::Instant::now());
+        self.warn_without_master(broker, Instant::now());
     }
 
     /// Warns when a slave has had no master for a while. Often its `brokerName` is not that of its
     /// master.
-    fn warn_without_master(&mut self, broker: &BrokerState, now: std::time::Instant) {
+    fn warn_without_master(&mut self, broker: &BrokerState, now: Instant) {
         let role = broker.node.role.current();
         let lacks_master = role.role == ReplicaRole::Slave
             && !broker.node.elects_master()
@@ -1211,7 +1206,7 @@ mod tests {
 
     #[test]
     fn a_slave_without_master_is_logged_after_a_while_and_then_from_time_to_time() {
-        let start = std::time::Instant::now();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut masterless = MissingMasterTracker::default();
         let logged: Vec<u64> = (0..100)

@@ -1,12 +1,13 @@
 //! What a member of a group does for its clients when an election changes its role.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::client::ConsumerGroup;
 use broker_core::node::role::ReplicaRole;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::processor::client_manage::notify_members;

@@ -6,6 +6,8 @@
 //! sockets or clocks; the requests are served in `processor`. Only for the election of masters do
 //! they know each other, in `controller`, which has files of its own.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub mod cli;
 mod controller;
 mod external;

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use config::namesrv::{ConfigUpdateError, NamesrvConfig};
@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::{Connection, LogThrottle, TlsContext};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::kv_config::{self, KvConfigManager, write_atomically};

@@ -7,7 +7,6 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
@@ -17,6 +16,7 @@ use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
 use store::{CommitLogWatermarks, WatermarkWaiters};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::node::metrics::BrokerMetrics;
 

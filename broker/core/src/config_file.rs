@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use protocol::json;
 use remoting::LogThrottle;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use tokio::time::Instant;
 
 /// Pause after a failed write. A new request for the same file ends it.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

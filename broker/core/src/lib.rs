@@ -3,6 +3,8 @@
 //!
 //! The crate `broker` builds on it: requests, replication, dledger groups, registration.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub mod access;
 pub mod ack;
 pub mod client;

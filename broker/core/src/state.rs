@@ -617,6 +617,7 @@ impl BrokerState {
     }
 
     /// The same for any condition. It is checked when a watermark moves, and every `interval`.
+    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
             return epoch == self.acks.epoch();

@@ -4,6 +4,8 @@
 //! This crate knows no topics and no messages in a log, as `remoting` does not either. The broker
 //! implements the service with the rules that it also uses for remoting clients.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod budget;
 pub mod code;
 #[cfg(any(test, fuzzing))]

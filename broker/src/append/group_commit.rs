@@ -14,7 +14,6 @@
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Instant;
 
 use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckNotifier};
@@ -22,6 +21,7 @@ use bytes::BytesMut;
 use protocol::response_code;
 use remoting::Connection;
 use store::CommitLogWatermarks;
+use tokio::time::Instant;
 
 use crate::request_error::RequestError;
 

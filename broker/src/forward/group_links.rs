@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{MasterLink, check_running, master_in, master_of, unavailable};
 use crate::request_error::RequestError;

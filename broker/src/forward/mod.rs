@@ -12,7 +12,7 @@ mod group_links;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
@@ -22,6 +22,7 @@ use protocol::body::{HeartbeatData, ProducerData, TopicRouteData};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::server::RemotingRequestView;
 use remoting::{Connection, RemotingClient};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::group_links::GroupLinks;

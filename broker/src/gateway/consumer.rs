@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::pop::handle::ReceiptHandle;
@@ -15,6 +15,7 @@ use protocol::header::{
     PopLiteMessageRequestHeader, PopMessageRequestHeader,
 };
 use protocol::{RemotingCommand, request_code};
+use tokio::time::Instant;
 
 use super::delivery::DeliveryStream;
 use super::session::LEASE_MS;

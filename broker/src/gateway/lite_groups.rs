@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::pop::handle::ReceiptHandle;
 use futures::future::join_all;
@@ -17,7 +17,7 @@ use protocol::lite::{
     LiteSubscriptionAction, LiteSubscriptionChange, LiteSubscriptionCtlRequestBody,
 };
 use protocol::{RemotingCommand, request_code};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::consumer::{no_message, poll_time};
 use super::delivery::DeliveryStream;

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
@@ -22,6 +22,7 @@ use protocol::placement::OrderQueues;
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use smallvec::SmallVec;
+use tokio::time::Instant;
 
 use super::messages::{self, TransactionId, ValidatedGrpcMessage};
 use super::session::GrpcSession;
@@ -165,7 +166,7 @@ impl GrpcGateway {
             }
         }
         if !delay.is_zero() {
-            Box::pin(tokio::time::sleep_until((received + delay).into())).await;
+            Box::pin(tokio::time::sleep_until(received + delay)).await;
         }
         if is_handing_over && broker.node.elects_master() {
             let mut roles = broker.node.role.subscribe();

@@ -17,7 +17,7 @@ pub(crate) mod send_back;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
@@ -39,6 +39,7 @@ use store::{
     GetMessageResult, GetMessageStatus, PutError, PutMessage, TagsCode,
 };
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use self::leases::InvisibleTime;
 pub(crate) use self::lite::LiteConsumer;
@@ -170,7 +171,7 @@ pub(crate) async fn pop(
         if !broker.node.is_master() {
             return Err(EmptyPopReason::Nothing);
         }
-        let known = tokio::time::timeout_at(search_until.into(), broker.leases.wait_loaded()).await;
+        let known = tokio::time::timeout_at(search_until, broker.leases.wait_loaded()).await;
         if known.is_err() || !is_there() {
             return Err(EmptyPopReason::Nothing);
         }
@@ -188,7 +189,7 @@ pub(crate) async fn pop(
             PopAttemptOutcome::Nothing => {}
             PopAttemptOutcome::Memory(bytes) => {
                 let room = broker.node.memory.responses.reserve(bytes);
-                let room = tokio::time::timeout_at(search_until.into(), room).await;
+                let room = tokio::time::timeout_at(search_until, room).await;
                 granted = Some(room.map_err(|_| EmptyPopReason::Nothing)?);
                 continue;
             }
@@ -207,7 +208,7 @@ pub(crate) async fn pop(
         }
         // After the deadline there is one more attempt, because a message may have arrived at the
         // same moment.
-        let woken = tokio::time::timeout_at(deadline.into(), waiting.woken()).await;
+        let woken = tokio::time::timeout_at(deadline, waiting.woken()).await;
         if !is_there() {
             // The unused wake-up goes to the next pop.
             return Err(EmptyPopReason::Nothing);
@@ -1085,7 +1086,7 @@ pub(crate) async fn wait_for_message(
     job: &ValidatedPopRequest,
     wait: Duration,
 ) -> (bool, bool) {
-    let deadline = tokio::time::Instant::now() + wait;
+    let deadline = Instant::now() + wait;
     loop {
         let Some(waiting) = register(broker, job) else {
             return (false, true);

@@ -1,9 +1,8 @@
 //! Applies the quotas of users and topics to pops. The accounts are in [`broker_core::quota`].
 
-use std::time::Instant;
-
 use broker_core::BrokerState;
 use broker_core::quota::{PollQuotaSlots, RequestQuotas};
+use tokio::time::Instant;
 
 use super::EmptyPopReason;
 

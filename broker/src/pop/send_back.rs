@@ -124,13 +124,14 @@ pub(crate) fn send_back(
         let logged = broker.state_log.flush_metadata();
         logged.map_err(|error| RequestError::system_error(error.to_string()))?;
     }
-    let queue_id = random_queue(if is_dead {
+    let queues = if is_dead {
         DLQ_QUEUES
     } else {
         group
             .retry_queue_nums
             .min(target.config.write_queue_nums.max(1))
-    });
+    };
+    let queue_id = fastrand::i32(0..queues.max(1));
 
     let properties = retry_properties(&record, delay);
     let message = InnerMessage {
@@ -169,11 +170,4 @@ pub(crate) fn send_back(
         .stats
         .sent_back(&String::from_utf8_lossy(original), group_name);
     Ok(())
-}
-
-fn random_queue(queues: i32) -> i32 {
-    let nanos = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |now| now.subsec_nanos());
-    i32::try_from(nanos / 1000 % u32::try_from(queues.max(1)).unwrap_or(1)).unwrap_or(0)
 }

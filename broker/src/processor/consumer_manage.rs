@@ -2,7 +2,7 @@
 //! (41, 42).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::offset::OffsetCommitOutcome;
@@ -15,6 +15,7 @@ use protocol::body::{
 use protocol::static_topic::LOGICAL_FIELD;
 use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
+use tokio::time::Instant;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, body, ok, ok_json};
 use crate::append::static_topics::physical_queue;

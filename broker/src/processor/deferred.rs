@@ -1,7 +1,6 @@
 //! Responses that wait until the log is written, to requests other than sends.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAck, SendAckPayload};
@@ -10,6 +9,7 @@ use protocol::command::DetachedReplyTarget;
 use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
+use tokio::time::Instant;
 
 use crate::append::group_commit::{DurabilityTarget, SendAckWriter};
 

@@ -7,7 +7,7 @@
 
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -32,6 +32,7 @@ use protocol::message::{MessageRecord, property, records, set_property};
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
+use tokio::time::Instant;
 
 use super::deferred::{self, DeferredReply};
 use super::handler::{RequestError, RequestHandlerResult};

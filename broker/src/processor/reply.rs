@@ -7,7 +7,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use admin::AdminClient;
 use broker_core::BrokerState;
@@ -21,6 +21,7 @@ use protocol::message::{MessageId, find_property, property, set_property};
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use remoting::Connection;
+use tokio::time::Instant;
 
 use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::Principal;

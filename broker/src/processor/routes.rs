@@ -884,7 +884,7 @@ mod tests {
                 body,
                 serialize_type: kind,
                 frame_len: frame.len(),
-                received: std::time::Instant::now(),
+                received: tokio::time::Instant::now(),
             };
             let before = self.refusals();
             let admitted =

@@ -13,7 +13,7 @@ pub(crate) mod tag_search;
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::cold_reads::ColdReadLimits;
@@ -31,6 +31,7 @@ use remoting::connection::ResponseTurn;
 use store::{
     GetMessageOutcome, GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter,
 };
+use tokio::time::Instant;
 
 use crate::request_error::RequestError;
 

@@ -1,10 +1,11 @@
 //! Detects a log that accepts nothing, whose broker must not be master.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::node::settings::BrokerSettings;
 use broker_raft::member::stall_timeout;
 use store::MessageStore;
+use tokio::time::Instant;
 
 /// Time that a background flush may take after it is due. A slow disk may need long for everything
 /// that is waiting.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -12,6 +12,7 @@ use protocol::frame::split_frame;
 use protocol::{RemotingCommand, RemotingHeaderCache};
 use remoting::server::{RemotingRequestView, RemotingService};
 use remoting::{Connection, InvokeError};
+use tokio::time::Instant;
 
 use crate::processor::{ConnectionState, RequestDispatcher};
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
 use config::broker::{BrokerRole, FlushDiskType};
 use fastrand::Rng;
 use protocol::{RemotingCommand, response_code};
 use store::{MessageStore, StoreStep};
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 use super::connection::ResponseFuture;
 use super::consumers::PoppedMessage;

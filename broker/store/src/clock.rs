@@ -17,8 +17,7 @@ pub trait Clock: Send + Sync + 'static {
     /// Time since a moment before the process started; nobody can set this clock. Its return type
     /// differs from that of [`Clock::now_ms`], so that the two cannot be confused.
     fn monotonic(&self) -> Duration {
-        static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        MONOTONIC_BEGIN + BEGAN.elapsed()
+        SystemClock.monotonic()
     }
     /// Hour of the day (0–23) in local time, for `deleteWhen`.
     fn local_hour(&self) -> u8 {
@@ -37,11 +36,35 @@ pub trait Clock: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the default of an injected clock"
+)]
 impl Clock for SystemClock {
     fn now_ms(&self) -> i64 {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |d| d.as_millis() as i64)
+    }
+
+    fn monotonic(&self) -> Duration {
+        static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        MONOTONIC_BEGIN + BEGAN.elapsed()
+    }
+}
+
+/// Measures the intervals of the store's threads, which sleep in real time whatever [`Clock`] the
+/// store has. A store without threads decides nothing by it.
+#[derive(Clone, Copy)]
+pub(crate) struct Stopwatch(Duration);
+
+impl Stopwatch {
+    pub(crate) fn start() -> Self {
+        Self(SystemClock.monotonic())
+    }
+
+    pub(crate) fn elapsed(self) -> Duration {
+        SystemClock.monotonic().saturating_sub(self.0)
     }
 }
 

@@ -170,7 +170,8 @@ impl ReadOnlyCommitLog {
                     });
                 }
                 RecoveryOffsetsReadResult::Nothing | RecoveryOffsetsReadResult::Outdated => {
-                    std::thread::sleep(READ_RETRY_DELAY)
+                    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
+                    std::thread::sleep(READ_RETRY_DELAY);
                 }
             }
         }

@@ -40,7 +40,7 @@ use parking_lot::{Condvar, Mutex, ReentrantMutex, RwLock};
 use smallvec::SmallVec;
 
 use self::open::RecoveredStore;
-use crate::clock::{Clock, ClockStepDetector};
+use crate::clock::{Clock, ClockStepDetector, Stopwatch};
 use crate::commit_log::frame::{
     FRAME_HEADER, RaftEntryId, RaftFrame, RaftFrameAppendHook, RaftFrameIndex, begins_frame,
 };
@@ -309,11 +309,11 @@ pub struct MessageStore {
     pub(crate) deletable: AtomicU64,
     closed: AtomicBool,
     pub(crate) delete_now: AtomicBool,
-    last_clean: Mutex<Option<Instant>>,
+    last_clean: Mutex<Option<Stopwatch>>,
     pub(crate) clock_steps: Mutex<ClockStepDetector>,
     /// Where the log ended when this broker began to take messages as a master, and when that was.
     pub(crate) taken_over: Mutex<Option<(u64, Duration)>>,
-    last_flush: Mutex<Instant>,
+    last_flush: Mutex<Stopwatch>,
     pub(crate) cold_readers: ColdReaderPool,
     pub(crate) counters: StoreCounters,
     pub(crate) memory_bytes: u64,
@@ -331,7 +331,7 @@ pub struct MessageStore {
 struct StoreCheckpointState {
     files: StoreCheckpointFiles,
     offsets: RecoveryOffsets,
-    last_sync: Instant,
+    last_sync: Stopwatch,
     synced_dispatch: u64,
 }
 
@@ -446,7 +446,7 @@ impl MessageStore {
             last_clean: Mutex::new(None),
             clock_steps: Mutex::default(),
             taken_over: Mutex::default(),
-            last_flush: Mutex::new(Instant::now()),
+            last_flush: Mutex::new(Stopwatch::start()),
             cold_readers: ColdReaderPool::default(),
             counters: StoreCounters::default(),
             memory_bytes,
@@ -457,7 +457,7 @@ impl MessageStore {
             checkpoint: Mutex::new(StoreCheckpointState {
                 files,
                 offsets,
-                last_sync: Instant::now(),
+                last_sync: Stopwatch::start(),
                 synced_dispatch: recovered.synced,
             }),
             signals: signals.clone(),
@@ -709,6 +709,7 @@ impl MessageStore {
 
     /// Waits until the log is synced up to `position`. Returns false if the store fails or the time
     /// is over.
+    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
         let is_done = || {
             let is_done = self.flushed() >= position || self.poisoned.load(Ordering::Acquire);

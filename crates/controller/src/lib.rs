@@ -6,6 +6,7 @@
 //! * [`member`]: what a broker decides from the responses. [`in_sync`] is a master's view of its
 //!   slaves, and [`epochs`] finds where two logs part.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 use std::time::Duration;

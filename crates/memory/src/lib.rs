@@ -6,6 +6,7 @@
 //! request, and an administrator for neither. Buffers of up to [`SMALL_BYTES`] are not counted, so
 //! small messages pay nothing, and small requests are read under any pressure.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs)]
 
 pub mod allocator;

@@ -14,6 +14,8 @@
 //! Bytes from the network or the disk are never decoded by the library's own decoders. [`message`]
 //! and [`entry`] have their own ones, with limits.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub mod entry;
 pub mod gate;
 pub mod member;

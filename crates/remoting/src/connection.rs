@@ -607,7 +607,7 @@ pub struct RemotingRequestView<'a> {
     /// Length of the frame, including the length field.
     pub frame_len: usize,
     /// When the last bytes of the request were read.
-    pub received: std::time::Instant,
+    pub received: Instant,
 }
 
 impl RemotingRequestView<'_> {
@@ -716,7 +716,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         && length < MAX_PLAUSIBLE_FRAME
     {
         let mut refused = connection.shared.refused.lock();
-        if refused.record_failure(std::time::Instant::now(), "") {
+        if refused.record_failure(Instant::now(), "") {
             tracing::warn!(
                 "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
                 connection.peer,
@@ -1104,7 +1104,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             body,
             serialize_type,
             frame_len: 4 + length,
-            received: self.active.into_std(),
+            received: self.active,
         };
         let answered_from = self.output.tail.len();
         self.service

@@ -19,6 +19,7 @@
 //! # }
 //! ```
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod client;

@@ -28,6 +28,7 @@ pub(crate) const RELEASE: &str = "RELEASE";
 /// # Errors
 ///
 /// If the address is in use or cannot be bound for another reason.
+#[expect(clippy::disallowed_methods, reason = "blocks its thread")]
 pub fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && is_released(address) => {

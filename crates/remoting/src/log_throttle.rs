@@ -1,7 +1,9 @@
 //! Limits log lines about something that fails repeatedly: one at once, then one from time to time,
 //! and one when it works again. After each attempt the caller asks [`LogThrottle`] whether to log.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// The same reason is logged again after this time.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);

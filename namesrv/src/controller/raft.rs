@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
 use broker_raft::gate::RaftProposalGate;
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use protocol::controller::GroupState;
 use remoting::LogThrottle;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::leadership::Leadership;
 use super::log::{self, ControllerStoreError, HardStateFile, TableLog};

@@ -1,12 +1,13 @@
 //! What the Raft thread and the tasks of requests share.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use protocol::controller::{ElectionReason, GroupStatus};
 use remoting::metrics::MetricsPage;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::leadership::Leadership;
 
@@ -111,6 +112,7 @@ fn label(name: &str) -> String {
 }
 
 /// The wall clock in ms since 1970.
+#[expect(clippy::disallowed_methods, reason = "the name server's wall clock")]
 pub(super) fn wall_clock_ms() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now| i64::try_from(now.as_millis()).unwrap_or(i64::MAX))

@@ -4,7 +4,7 @@
 
 use std::io;
 use std::sync::mpsc::Sender;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_raft::entry::RaftEntryLog;
 use broker_raft::message::{MAX_ENCODED, RaftPeerMessage};
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use protocol::{RemotingCommand, request_code};
 use remoting::{LogThrottle, RemotingClient};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::Instant;
 
 use super::settings::ControllerPeer;
 

@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use admin::AdminClient;
 use config::broker::GRPC_PORT_FIELD;
@@ -9,6 +9,7 @@ use protocol::body::TopicRouteData;
 use protocol::constants::EXTERNAL_ADDRESSES;
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::RemotingClient;
+use tokio::time::Instant;
 
 /// Limit of the wait for a name server. Clients give up after 3 s.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ mod pops;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use memory::PollReservation;
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use remoting::Connection;
 use smallvec::SmallVec;
 use store::{ConsumeQueue, GetMessageRequest, MessageArrival, MessageStore};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
 use crate::filter::SubscriptionFilter;
@@ -311,7 +312,7 @@ impl PullRequestHoldService {
             None => self.earlier.notified().await,
             Some(at) => {
                 tokio::select! {
-                    () = tokio::time::sleep_until(at.into()) => {}
+                    () = tokio::time::sleep_until(at) => {}
                     () = self.earlier.notified() => {}
                 }
             }

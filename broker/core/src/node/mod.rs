@@ -154,7 +154,7 @@ impl BrokerNode {
             ha_port,
             listen_address,
             added_properties: ArcSwap::from_pointee(added_properties(raw)),
-            unique_key_prefix: unique_key_prefix(settings.advertised),
+            unique_key_prefix: unique_key_prefix(settings.advertised, clock.now_ms()),
             unique_key_counter: AtomicU32::new(0),
             in_memory_total: store::memory_bytes(settings.memory_limit),
             phase: AtomicU8::new(BrokerLifecyclePhase::Starting as u8),
@@ -381,7 +381,7 @@ fn added_properties(config: &BrokerConfig) -> Vec<u8> {
     .into_bytes()
 }
 
-fn unique_key_prefix(ip: IpAddr) -> String {
+fn unique_key_prefix(ip: IpAddr, boot_timestamp: i64) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02X}")).collect::<String>();
     let ip = match ip {
         IpAddr::V4(ip) => hex(&ip.octets()),
@@ -389,8 +389,6 @@ fn unique_key_prefix(ip: IpAddr) -> String {
     };
     // Clients use a hash of their class loader here. We use the start time, so that two processes
     // with the same id differ.
-    let start = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |d| d.as_secs() as u32);
+    let start = (boot_timestamp / 1000) as u32;
     format!("{ip}{:04X}{start:08X}", std::process::id() as u16)
 }

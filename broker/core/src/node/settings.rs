@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_raft::entry::MAX_MEMBERS;
 use config::broker::{
@@ -19,6 +19,7 @@ use remoting::http::ReadinessProbe;
 use remoting::proxy_protocol::TrustedProxies;
 use remoting::tls::{self, TlsContext};
 use remoting::{Credentials, HostResolver};
+use tokio::time::Instant;
 
 use super::role::ReplicationMode;
 use crate::access::users::{User, UserType};

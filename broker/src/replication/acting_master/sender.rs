@@ -1,7 +1,7 @@
 //! Sends messages of a group without a master to other masters of the cluster, as a producer would.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use admin::AdminClient;
 use broker_core::BrokerState;
@@ -16,6 +16,7 @@ use protocol::message::{property, sys_flag};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 /// Limit for one attempt to send a message (upstream `EscapeBridge.SEND_TIMEOUT`).
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 use broker_raft::entry::{
@@ -15,6 +15,7 @@ use store::{
     DoubleBufferedFile, FRAME_HEADER, LastShutdown, MessageStore, PutError, RaftEntryId, RaftFrame,
     RaftFrameAppendHook,
 };
+use tokio::time::Instant;
 
 /// Limit for the flush at start of what the log contains.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);

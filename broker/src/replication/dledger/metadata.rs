@@ -20,7 +20,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::access::users::User;
 use broker_core::metadata::committer::{
@@ -34,6 +34,7 @@ use parking_lot::{Condvar, Mutex};
 use protocol::body::TopicConfig;
 use store::{FRAME_HEADER, MessageStore, PutError};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 mod format;
 mod ledger;

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 use broker_core::BrokerState;
@@ -30,6 +30,7 @@ use broker_raft::member::{
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use store::MessageStore;
+use tokio::time::Instant;
 
 use super::health::RaftDriverWatchdog;
 use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
@@ -116,7 +117,11 @@ impl RaftDriverInbox {
     fn take(&self, until: Instant) -> VecDeque<RaftDriverEvent> {
         let mut events = self.events.lock();
         while events.queue.is_empty() && !events.poked {
-            if self.came.wait_until(&mut events, until).timed_out() {
+            if self
+                .came
+                .wait_until(&mut events, until.into_std())
+                .timed_out()
+            {
                 break;
             }
         }
@@ -473,6 +478,7 @@ impl DLedgerHandle {
     /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
     /// transfers the leadership so that the others need no election. Blocks until that is done or
     /// `limit` has passed.
+    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     pub fn retire(&self, limit: Duration) {
         self.inbox.push(RaftDriverEvent::Retire);
         let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);

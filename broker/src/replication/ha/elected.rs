@@ -235,7 +235,7 @@ impl AssignmentTask<'_> {
                 (retry, since, log_throttle) =
                     (FIRST_RETRY, Instant::now(), LogThrottle::default());
             } else if since.elapsed() > QUIET_OUTAGE
-                && log_throttle.record_failure(std::time::Instant::now(), &reason)
+                && log_throttle.record_failure(Instant::now(), &reason)
             {
                 let master = &master.for_brokers;
                 tracing::warn!(epoch, master, reason, "not following the master");

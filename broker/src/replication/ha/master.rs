@@ -121,7 +121,7 @@ pub(super) async fn tick_loop(node: &HaContext) {
         release_acks(node);
         let timeout =
             Duration::from_millis(u64::try_from(broker.node.config().slave_timeout).unwrap_or(0));
-        if let Some(before) = std::time::Instant::now().checked_sub(timeout) {
+        if let Some(before) = Instant::now().checked_sub(timeout) {
             broker
                 .acks
                 .expire_replicated(before, broker.replicas.replicated_position());

@@ -180,14 +180,14 @@ impl SlaveSynchronizer {
                 .await
             {
                 Ok(()) => {
-                    if let Some(after) = log_throttle.record_success(std::time::Instant::now()) {
+                    if let Some(after) = log_throttle.record_success(Instant::now()) {
                         tracing::info!(master, ?after, "the master answers again");
                     }
                     failed = 0;
                     round = round.wrapping_add(1);
                 }
                 Err(error) => {
-                    if log_throttle.record_failure(std::time::Instant::now(), &error) {
+                    if log_throttle.record_failure(Instant::now(), &error) {
                         tracing::warn!(
                             "cannot copy topics, groups and offsets from the master {master}: {error}. This slave tries again every second. Check that it can reach this address, which the master registered (brokerIP1)"
                         );

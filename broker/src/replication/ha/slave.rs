@@ -122,7 +122,7 @@ pub(super) async fn run(node: &HaContext) {
             Ok(()) => "the master closed the connection".to_owned(),
             Err(reason) => reason,
         };
-        if log_throttle.record_failure(std::time::Instant::now(), &reason) {
+        if log_throttle.record_failure(Instant::now(), &reason) {
             tracing::warn!(
                 master = target.replication.as_deref().or(target.main.as_deref()),
                 reason,

@@ -49,7 +49,7 @@ impl MessageStore {
         {
             return;
         }
-        *self.last_flush.lock() = Instant::now();
+        *self.last_flush.lock() = Stopwatch::start();
         loop {
             let (written, flushed) = (self.written(), self.flushed());
             if written <= flushed || self.poisoned.load(Ordering::Acquire) {
@@ -184,7 +184,7 @@ impl MessageStore {
             if let Some(index) = &self.index {
                 index.sync()?;
             }
-            state.last_sync = Instant::now();
+            state.last_sync = Stopwatch::start();
             state.synced_dispatch = dispatched;
         }
         let flushed = self.flushed();
@@ -333,7 +333,7 @@ impl MessageStore {
             .is_none_or(|last| last.elapsed() >= self.config.clean_resource_interval);
         if due || self.delete_now.load(Ordering::Acquire) {
             self.retention_round();
-            *self.last_clean.lock() = Some(Instant::now());
+            *self.last_clean.lock() = Some(Stopwatch::start());
         }
     }
 }

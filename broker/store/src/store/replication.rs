@@ -14,6 +14,7 @@ impl MessageStore {
     /// # Errors
     ///
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
+    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // The remaining bytes must be in the files, because the ring will be emptied.
         let until = Instant::now() + TRUNCATION_TIMEOUT;

@@ -1,14 +1,14 @@
 //! The member's heartbeats to the controller.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_core::node::BrokerLifecyclePhase;
 use controller::HEARTBEAT_INTERVAL;
 use protocol::controller::{MemberHeartbeatResponse, MemberReport};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, LogThrottle};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Failover;
 use crate::replication::log_health::{CommitLogCapacityMonitor, CommitLogHealthSample};

@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use protocol::controller::{MemberActivity, MemberAddresses, MemberReport};
 use remoting::{LogThrottle, RemotingClient};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::files::MemberFileContent;
 pub(crate) use self::files::MemberFiles;
@@ -109,7 +109,7 @@ impl Failover {
             let mut log_throttle = LogThrottle::default();
             loop {
                 if let Err(reason) = self.save().await
-                    && log_throttle.record_failure(std::time::Instant::now(), &reason)
+                    && log_throttle.record_failure(Instant::now(), &reason)
                 {
                     tracing::warn!(reason, "cannot save the state of this member");
                 }
@@ -299,5 +299,5 @@ impl Failover {
 /// A random number that JSON parsers with floating-point numbers read exactly.
 fn new_session() -> u64 {
     use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(std::time::SystemTime::now()) >> 11
+    RandomState::new().hash_one(()) >> 11
 }
