@@ -56,13 +56,7 @@ pub(crate) fn get_consume_stats(
         let Some(topic) = broker.metadata.topics.get(name) else {
             continue;
         };
-        add_consume_stats(
-            broker,
-            group,
-            &topic,
-            topic.config.read_queue_nums,
-            &mut stats,
-        );
+        add_consume_stats(broker, group, &topic, &mut stats);
     }
     ok_keyed(request, &stats)
 }
@@ -87,13 +81,7 @@ pub(crate) fn get_broker_consume_stats(
                 continue;
             }
             let mut stats = ConsumeStats::default();
-            add_consume_stats(
-                broker,
-                &group,
-                &topic,
-                topic.config.write_queue_nums,
-                &mut stats,
-            );
+            add_consume_stats(broker, &group, &topic, &mut stats);
             for offsets in stats.offset_table.values() {
                 list.total_diff += offsets.broker_offset - offsets.consumer_offset;
                 list.total_inflight_diff += offsets.pull_offset.unwrap_or(offsets.consumer_offset)
@@ -107,16 +95,10 @@ pub(crate) fn get_broker_consume_stats(
     ok_keyed(request, &list)
 }
 
-fn add_consume_stats(
-    broker: &BrokerState,
-    group: &str,
-    topic: &Topic,
-    queues: i32,
-    stats: &mut ConsumeStats,
-) {
+fn add_consume_stats(broker: &BrokerState, group: &str, topic: &Topic, stats: &mut ConsumeStats) {
     let name = topic.name();
     let leases = broker.leases.find(group, name);
-    for queue_id in 0..queues {
+    for queue_id in 0..topic.config.read_queue_nums {
         let broker_offset = broker.store.max_offset(name, queue_id).max(0);
         let consumer_offset = broker
             .metadata
@@ -279,7 +261,7 @@ pub(crate) fn query_consume_time_span(
         }
     };
     ok_json(&QueryConsumeTimeSpanBody {
-        consume_time_span_set: (0..topic.config.write_queue_nums).map(span).collect(),
+        consume_time_span_set: (0..topic.config.read_queue_nums).map(span).collect(),
     })
 }
 

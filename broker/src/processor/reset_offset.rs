@@ -131,7 +131,7 @@ fn through_the_clients(
 ) -> Result<ResetOffsetTable, RequestError> {
     let force = request.flag("isForce");
     let mut targets = ResetOffsetTable::default();
-    for queue_id in 0..topic.config.write_queue_nums {
+    for queue_id in 0..topic.config.read_queue_nums {
         let Some(committed) = broker.metadata.offsets.query(group, topic.name(), queue_id) else {
             return Err(RequestError::system_error(format!(
                 "THe consumer group <{group}> not exist"

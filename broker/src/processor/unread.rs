@@ -80,7 +80,10 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup
     for (group, topics) in reading {
         let members = broker.clients.consumers.group(group);
         // Each member of a broadcasting group keeps its own offsets.
-        if members.as_ref().is_some_and(|m| m.is_broadcasting()) {
+        if members
+            .as_ref()
+            .is_some_and(|m| m.has_only_broadcasting_members())
+        {
             continue;
         }
         let topics = topics.iter();

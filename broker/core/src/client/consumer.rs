@@ -59,6 +59,14 @@ struct ConsumerGroupMember {
     info: ClientChannelInfo,
     /// The version of its subscription for each topic, from its last heartbeat.
     versions: BTreeMap<String, i64>,
+    message_model: MessageModel,
+}
+
+impl ConsumerGroupMember {
+    fn has_no_subscription(&self) -> bool {
+        let mut topics = self.versions.keys();
+        topics.all(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
+    }
 }
 
 /// What a heartbeat has changed in one group.
@@ -69,7 +77,8 @@ pub struct ConsumerRegistrationOutcome {
     pub changed: bool,
     pub is_new_member: bool,
     /// The group may have stopped reading a topic: it was offline, has lost a member, or this
-    /// member has given up a subscription.
+    /// member has given up a subscription or its assigned queues. Never true while a member names
+    /// no subscription, because that one may read any topic.
     pub may_read_less: bool,
     /// False if the table had no room for one of the subscriptions.
     pub is_complete: bool,
@@ -252,10 +261,11 @@ impl ConsumerGroup {
             versions: versions
                 .map(|data| (data.topic.clone(), data.sub_version))
                 .collect(),
+            message_model: data.message_model,
         };
         let has_unsubscribed = state.members.get(&info.connection).is_some_and(|before| {
             let mut topics = before.versions.keys();
-            topics.any(|topic| !member.versions.contains_key(topic))
+            before.has_no_subscription() || topics.any(|topic| !member.versions.contains_key(topic))
         });
         let may_read_less = has_unsubscribed
             || state.members.is_empty()
@@ -268,7 +278,7 @@ impl ConsumerGroup {
         Some(ConsumerRegistrationOutcome {
             changed: is_new_member || subscriptions_changed,
             is_new_member,
-            may_read_less,
+            may_read_less: may_read_less && !state.has_member_without_subscription(),
             is_complete,
         })
     }
@@ -285,10 +295,16 @@ impl ConsumerGroup {
     /// Whether a member subscribes to nothing but retry topics, as one that is given its queues
     /// with `assign()`.
     pub fn has_member_without_subscription(&self) -> bool {
-        let is_retry = |topic: &String| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX);
+        self.state.read().has_member_without_subscription()
+    }
+
+    /// Whether all members broadcast, so that none uses the group's offsets.
+    /// [`Self::is_broadcasting`] follows the last heartbeat.
+    pub fn has_only_broadcasting_members(&self) -> bool {
         let state = self.state.read();
-        let mut members = state.members.values();
-        members.any(|member| member.versions.keys().all(is_retry))
+        let broadcasts =
+            |one: &ConsumerGroupMember| one.message_model == MessageModel::Broadcasting;
+        !state.members.is_empty() && state.members.values().all(broadcasts)
     }
 
     /// The group's subscription to the topic.
@@ -376,6 +392,11 @@ impl ConsumerGroup {
 }
 
 impl ConsumerGroupState {
+    fn has_member_without_subscription(&self) -> bool {
+        let mut members = self.members.values();
+        members.any(ConsumerGroupMember::has_no_subscription)
+    }
+
     /// The version of this client's last subscription to the topic, on this connection or an
     /// earlier one.
     fn last_reported_version(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {

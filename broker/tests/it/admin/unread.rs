@@ -1,6 +1,7 @@
 //! What a broker still holds for consumers, as the operator asks before it removes a group.
 
 use harness::{RecordingClient, TestBroker};
+use protocol::body::MessageModel;
 use protocol::{request_code as code, response_code};
 use serde_json::{Value, json};
 
@@ -142,13 +143,15 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
     enum Step {
         /// The heartbeat of a member with these subscriptions.
         Heartbeat(usize, &'static [&'static str]),
+        /// The heartbeat of a member that reads `T` in broadcasting mode.
+        Broadcast(usize),
         Leave(usize),
         Commit,
         Pull,
     }
-    use Step::{Commit, Heartbeat, Leave, Pull};
+    use Step::{Broadcast, Commit, Heartbeat, Leave, Pull};
     let (none, own, other): (&[&str], &[&str], &[&str]) = (&[], &["T"], &["other"]);
-    let cases: [(&str, &[Step], i64); 12] = [
+    let cases: [(&str, &[Step], i64); 15] = [
         ("offline", &[Commit], 7),
         ("subscribes", &[Commit, Heartbeat(0, own)], 7),
         ("assigns", &[Commit, Heartbeat(0, none)], 7),
@@ -170,6 +173,21 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
         ),
         ("pulls", &[Commit, Heartbeat(0, other), Pull], 7),
         ("left", &[Commit, Heartbeat(0, other), Leave(0)], 7),
+        (
+            "broadcasts-too",
+            &[Commit, Heartbeat(0, own), Broadcast(1)],
+            7,
+        ),
+        (
+            "has-broadcast",
+            &[Commit, Heartbeat(0, own), Broadcast(1), Leave(1)],
+            7,
+        ),
+        (
+            "has-assigned",
+            &[Heartbeat(0, none), Commit, Heartbeat(0, other)],
+            0,
+        ),
         ("restarted", &[Commit, Heartbeat(0, other)], 0),
         (
             "unsubscribed",
@@ -198,6 +216,12 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
                 Heartbeat(at, topics) => {
                     let (id, member) = &members[at];
                     member.heartbeat(&consumer(id, group, topics)).await;
+                }
+                Broadcast(at) => {
+                    let (id, member) = &members[at];
+                    let mut heartbeat = consumer(id, group, own);
+                    heartbeat.consumer_data_set[0].message_model = MessageModel::Broadcasting;
+                    member.heartbeat(&heartbeat).await;
                 }
                 Leave(at) => {
                     let (id, member) = &members[at];
@@ -233,5 +257,50 @@ async fn messages_are_unread_until_a_group_has_committed_them() {
         (&told["groups"], &told["topics"]),
         (&json!([]), &json!({"T": 7}))
     );
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_consumer_with_assigned_queues_may_restart_before_its_first_commit() {
+    let rig = ten_messages().await;
+    let (member, heartbeat) = (rig.client(), consumer("c", "G", &[]));
+    member.heartbeat(&heartbeat).await;
+    member.until_pulled("G", "T", 0, 0).await;
+    let fields = [("clientID", "c"), ("consumerGroup", "G")];
+    member.ok(code::UNREGISTER_CLIENT, &fields).await;
+    member.heartbeat(&heartbeat).await;
+    assert_eq!(unread(&rig.admin).await["groups"], one("G", 10, true));
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_queue_that_takes_no_more_messages_still_has_its_lag() {
+    let rig = ten_messages().await;
+    rig.admin.create_group("G").await;
+    commit(&rig.admin, "G", "T").await;
+    rig.admin.create_topic("T", 2).await;
+    rig.admin.produce("T", 1, "x", "").await;
+    let fields = [
+        ("consumerGroup", "G"),
+        ("topic", "T"),
+        ("queueId", "1"),
+        ("commitOffset", "0"),
+    ];
+    rig.admin.ok(code::UPDATE_CONSUMER_OFFSET, &fields).await;
+    let fields = [
+        ("topic", "T"),
+        ("readQueueNums", "2"),
+        ("writeQueueNums", "1"),
+        ("perm", "6"),
+        ("defaultTopic", "TBW102"),
+    ];
+    rig.admin.ok(code::UPDATE_AND_CREATE_TOPIC, &fields).await;
+    assert_eq!(lags(&rig, "G").await, [8; 4]);
+    let fields = [("topic", "T"), ("group", "G")];
+    let spans = rig
+        .admin
+        .ok_json(code::QUERY_CONSUME_TIME_SPAN, &fields)
+        .await;
+    assert_eq!(spans["consumeTimeSpanSet"].as_array().unwrap().len(), 2);
     rig.stop().await;
 }
