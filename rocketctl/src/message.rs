@@ -31,6 +31,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::client::admin;
+use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, sanitize, time};
 use crate::time_args::{duration, now_ms};
 
@@ -115,6 +116,8 @@ pub(crate) struct ConsumeArgs {
     /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// The queues of a topic are asked for again after this time, as other clients do.
@@ -451,6 +454,10 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .map(|t| t.trim().to_owned())
         .filter(|t| !t.is_empty() && t != "*")
         .collect();
+    if let Some(group) = args.group.as_ref().filter(|_| !tags.is_empty()) {
+        let effect = format!("The group {group} will skip messages with other tags");
+        args.confirm.confirm(MessageLoss::Hidden, &effect)?;
+    }
     let consumer = Arc::new(CliConsumer {
         admin,
         topic: args.topic.clone(),

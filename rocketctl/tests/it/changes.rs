@@ -257,6 +257,11 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
         let config = c.ok("broker config -k brokerPermission");
         (c.shapes("orders"), ["billing", "idle"].map(offsets), config)
     };
+    c.ok("consume -t orders -g audit --tags other --from-first --yes");
+    c.fails(
+        "consume -t orders -g billing --tags other --from-first",
+        "--yes",
+    );
     for line in [
         "consumer reset billing -t orders --to latest --execute",
         // This group has no offsets yet.
