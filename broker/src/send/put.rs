@@ -525,9 +525,13 @@ impl<'a> MessageAppender<'a> {
             if is_delayed {
                 return Err(illegal("messages of a batch cannot be delayed".to_owned()));
             }
-            if seen.owned_by_broker || seen.unique_key.is_empty() {
+            if seen.owned_by_broker || seen.transaction || seen.unique_key.is_empty() {
                 let mut own = inner.properties.to_vec();
                 strip_broker_properties(&mut own)?;
+                if seen.transaction {
+                    // It would begin a transaction when a consumer sends the message on.
+                    remove_property(&mut own, property::TRAN_MSG);
+                }
                 if seen.delay > 0 {
                     remove_property(&mut own, "DELAY");
                     remove_properties(&mut own, TIMER_PROPERTIES);

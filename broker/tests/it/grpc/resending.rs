@@ -205,6 +205,11 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
             received.push((kind, "gRPC", messages.remove(0).user_properties));
         }
     }
+    // A batch is never a transaction, whatever its messages say.
+    let marked = Properties::from([("TRAN_MSG".to_owned(), "true".to_owned())]);
+    send_on((admin, &client), "batch", &marked).await.unwrap();
+    let pulled = admin.until_pulled("G", "next", 0, 0).await;
+    received.push(("marked", "remoting", properties_of(&pulled)));
     // Apache's proxy hands these out.
     let of_proxy = ["__transactionId__", "TRANSACTION_CHECK_TIMES", "colour"];
     let of_proxy = of_proxy.map(|name| (name.to_owned(), "red".to_owned()));
@@ -237,8 +242,17 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
                     fault(&format!("{name} is kept"));
                 }
             }
-            if let Err(refusal) = send_on((admin, &client), "batch", &stored).await {
-                fault(&format!("the second time: {refusal}"));
+            let is_delayed = stored.get("DELAY").is_some_and(|level| level != "0");
+            for way in ["batch", "single"] {
+                if is_delayed && way == "single" {
+                    continue;
+                }
+                let offset = state.store.max_offset("next", 0);
+                if let Err(refusal) = send_on((admin, &client), way, &stored).await {
+                    fault(&format!("then {way}: {refusal}"));
+                } else if state.store.max_offset("next", 0) == offset {
+                    fault(&format!("then {way}: not delivered"));
+                }
             }
         }
     }
