@@ -20,8 +20,9 @@ use broker_core::access::{
 };
 use broker_core::client::ClientChannelInfo;
 use broker_core::metadata::topic::{
-    LEASE_TOPIC, REVIVE_TOPIC_PREFIX, ROCKSDB_TRANS_HALF_TOPIC, ROCKSDB_TRANS_OP_HALF_TOPIC,
-    SCHEDULE_TOPIC, STATE_TOPIC, TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC,
+    LEASE_TOPIC, MAX_RETRY_TOPIC_BYTES, REVIVE_TOPIC_PREFIX, ROCKSDB_TRANS_HALF_TOPIC,
+    ROCKSDB_TRANS_OP_HALF_TOPIC, SCHEDULE_TOPIC, STATE_TOPIC, TRANS_CHECK_MAX_TIME_TOPIC,
+    TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC,
 };
 use broker_core::quota::QuotaLimiter;
 use broker_core::state::BrokerMetadata;
@@ -469,7 +470,8 @@ impl Principal {
             one.kind == AclResourceType::Topic && !one.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         };
         let only = match resources {
-            [only] if is_stable(only) => only,
+            // The cache is outside the memory budget, so it keeps no name that a topic cannot have.
+            [only] if is_stable(only) && only.name.len() <= MAX_RETRY_TOPIC_BYTES => only,
             _ => return self.check(code, || wanting(resources), named),
         };
         let decided_for = (identity.authorizer.generation(), code);

@@ -94,7 +94,6 @@ pub struct ConnectionState {
     config: Option<Arc<BrokerConfig>>,
     topics: Option<Arc<TopicTable>>,
     scratch: PutMessageBuffers,
-    ids: String,
     pending: Vec<PendingSendAck>,
     /// `unannounced` or `changed` is not empty.
     has_others: bool,
@@ -268,6 +267,7 @@ impl RemotingService for RequestDispatcher {
         send_message::finish(&self.context.state, connection, local, out);
         local.config = None;
         local.topics = None;
+        local.scratch.release_large();
     }
 
     fn closed(&self, connection: &Arc<Connection>, _local: &mut ConnectionState) {

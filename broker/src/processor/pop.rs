@@ -67,6 +67,11 @@ pub(super) fn pop(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
+    // A small response needs room in the budget only if others of its connection wait for the log.
+    let has_waiting_responses = connection.in_flight() > 0 || !local.pending.is_empty();
+    if has_waiting_responses && broker.node.memory.responses.is_exhausted() {
+        return connection.defer_request(BACKPRESSURE_PAUSE);
+    }
     let config = local.config.get_or_insert_with(|| broker.node.config());
     let checked = read_header(request).and_then(|(header, lite_client)| {
         let from = (connection.id(), &local.quota_slots);
@@ -286,10 +291,8 @@ fn pop_response(
         .with_body(body)
         .reply_to(reply)
         .to_frame();
-    match popped.memory {
-        Some(memory) => memory.attach(frame),
-        None => frame.freeze(),
-    }
+    let charge = || broker.node.memory.responses.charge(frame.len());
+    popped.memory.unwrap_or_else(charge).attach(frame)
 }
 
 /// How many times each message was handed out before. The consumer looks for an entry of the

@@ -166,13 +166,13 @@ pub(super) fn finish(
         }
         pop::finish(broker, &mut local.changed, &mut local.pending, out);
     }
-    let ConnectionState { pending, ids, .. } = local;
+    let pending = &mut local.pending;
     if group_commit::enqueue(broker, connection, pending) {
         return;
     }
     broker.store.drive();
     let mut round = SendAckWriter::new(broker);
-    round.write_acks(connection, pending.drain(..), out, ids);
+    round.write_acks(connection, pending.drain(..), out, &mut String::new());
     round.end();
 }
 

@@ -134,6 +134,14 @@ impl Default for PutMessageBuffers {
 }
 
 impl PutMessageBuffers {
+    /// Frees what is too large to be kept outside the memory budget.
+    #[inline]
+    pub(crate) fn release_large(&mut self) {
+        if self.properties.capacity() > memory::SMALL_BYTES {
+            self.properties = Vec::new();
+        }
+    }
+
     /// Returns a random queue. It uses xorshift, which is good enough to spread load.
     fn random_below(&mut self, limit: i32) -> i32 {
         self.random ^= self.random << 13;

@@ -7,6 +7,7 @@ use broker_core::filter::MAX_TAG_EXPRESSION_BYTES;
 use harness::{RecordingClient, TestBroker, eventually, pull_request, request, send_request};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
+use store::ConfirmOffsetMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -329,5 +330,33 @@ async fn a_request_that_waits_counts_with_its_decoded_fields() {
     })
     .await;
     assert!(state.node.memory.requests.used() > FIELDS * size_of::<(String, String)>());
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn small_pops_that_wait_for_the_log_are_counted_and_limited() {
+    const POPS: usize = 20;
+    const BODY: [u8; SMALL_BYTES / 2] = [7; _];
+    let rig = TestBroker::start_with(|config| config.sync_flush_timeout = 600_000).await;
+    rig.admin.create_topic("T", 1).await;
+    for _ in 0..=POPS {
+        produce(&rig, &BODY).await;
+    }
+    assert_eq!(pop(&rig.admin, "P", "1", "60000").await.len(), 1);
+    let (store, pool) = (&rig.broker.state.store, responses(&rig));
+    store.set_confirm(ConfirmOffsetMode::External);
+    store.hold_confirm();
+    let _others = pool.charge(pool.limit() - 4 * BODY.len());
+    let mut peer = slow_peer(&rig).await;
+    let frames = pop_request("P", "T", "1", "0").to_frame().repeat(POPS);
+    peer.write_all(&frames).await.unwrap();
+    let acks = &rig.broker.state.acks;
+    eventually("responses wait", async || acks.waiting() >= 4).await;
+    assert_eq!((acks.waiting(), pool.is_exhausted()), (4, true));
+
+    store.advance_confirm(u64::MAX);
+    for _ in 0..POPS {
+        assert!(bodies(&read_response(&mut peer).await) == [BODY]);
+    }
     rig.stop().await;
 }
