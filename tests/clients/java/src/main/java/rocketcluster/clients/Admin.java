@@ -376,9 +376,13 @@ final class Admin {
         return last;
     }
 
-    /** Waits until the brokers have the expected offsets of the group. */
+    /** Waits until the brokers have the expected offsets of the group. Before its first commit they list no queues, and so no lag. */
     private static void behind(Rig rig, long messages) {
-        Rig.until("a group that is " + messages + " messages behind", () -> rig.admin.examineConsumeStats("Billing").computeTotalDiff() == messages);
+        Rig.until("a group that is " + messages + " messages behind", () -> {
+            var stats = rig.admin.examineConsumeStats("Billing");
+            long queues = stats.getOffsetTable().keySet().stream().filter(queue -> queue.getTopic().equals("Orders")).count();
+            return queues == 8 && stats.computeTotalDiff() == messages;
+        });
     }
 
     private void all(Rig rig) throws Exception {
