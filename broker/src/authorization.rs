@@ -27,11 +27,11 @@ use broker_core::metadata::topic::{
 use broker_core::quota::QuotaLimiter;
 use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::message::{MessageRecordView, property};
 use protocol::{RemotingCommand, lite, request_code, response_code};
 use remoting::signature::SigningKey;
+use runtime::sync::Mutex;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -757,7 +757,7 @@ pub(crate) async fn watch_accounts(acl: Arc<PlainAcl>, stop: CancellationToken) 
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let reading = Arc::clone(&acl);
-        match tokio::task::spawn_blocking(move || reading.refresh()).await {
+        match runtime::task::spawn_blocking(move || reading.refresh()).await {
             Ok(Ok(true)) => {
                 tracing::info!(
                     accounts = acl.accounts().len(),

@@ -32,13 +32,13 @@ use broker_core::state::BrokerMetadata;
 use broker_core::state_log::{LoggedMetadata, StateLog, StateRecordError, UserCipher};
 use broker_core::{BrokerState, config_file};
 use config::broker::BrokerRole;
-use parking_lot::Mutex;
 use remoting::server::{self, ServerConfig};
 use remoting::{TlsContext, http};
+use runtime::net::TcpListener;
+use runtime::sync::Mutex;
 use store::{
     Clock, CommitLogWatermarks, Disk, MessageArrival, MessageStore, RealDisk, SystemClock,
 };
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -152,7 +152,7 @@ pub struct Broker {
     stop: CancellationToken,
     background: BackgroundServices,
     tasks: Mutex<Vec<JoinHandle<()>>>,
-    threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
+    threads: Mutex<Vec<runtime::thread::JoinHandle>>,
 }
 
 impl Broker {
@@ -198,7 +198,7 @@ impl Broker {
             prepared = Some(ready);
         }
         let store_clock = Arc::clone(&clock);
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = runtime::task::spawn_blocking(move || {
             MessageStore::open_with_disk(store_config, store_clock, disk)
         });
         let opened = opened.await;
@@ -246,7 +246,7 @@ impl Broker {
             Err(error) => {
                 // Closes the store in an orderly way, so that the broker that had this directory
                 // before can use it again.
-                let _ = tokio::task::spawn_blocking(move || opened.shutdown()).await;
+                let _ = runtime::task::spawn_blocking(move || opened.shutdown()).await;
                 return Err(error);
             }
         };
@@ -404,7 +404,7 @@ impl Broker {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().push(tokio::spawn(task));
+        self.tasks.lock().push(runtime::task::spawn(task));
     }
 
     fn spawn_periodic_tasks(&self) {
@@ -447,7 +447,7 @@ impl Broker {
                     broker.acks.release_held(confirm, replicated, before);
                 }
                 if broker.node.memory.has_calmed_down() {
-                    tokio::task::spawn_blocking(memory::allocator::trim);
+                    runtime::task::spawn_blocking(memory::allocator::trim);
                 }
                 if now - clients_expired >= EXPIRE_CLIENTS_INTERVAL {
                     clients_expired = now;
@@ -467,7 +467,7 @@ impl Broker {
         let deadline = Instant::now() + state.node.settings.shutdown_grace_period;
         if self.context.group.get().is_some() {
             let context = Arc::clone(&self.context);
-            let handed = tokio::task::spawn_blocking(move || {
+            let handed = runtime::task::spawn_blocking(move || {
                 context.state.state_log.tick();
                 if let Some(group) = context.group.get() {
                     group.retire(context.state.node.settings.election_timeout.duration());
@@ -483,7 +483,7 @@ impl Broker {
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
         forward::drain(state, deadline + drain).await;
         let state_log = Arc::clone(&state.state_log);
-        let _ = tokio::task::spawn_blocking(move || state_log.tick()).await;
+        let _ = runtime::task::spawn_blocking(move || state_log.tick()).await;
         ha::drain(state, deadline + drain).await;
         state.node.enter(BrokerLifecyclePhase::Stopped);
         state.acks.give_up_replicated();
@@ -493,7 +493,7 @@ impl Broker {
             let _ = task.await;
         }
         let broker = Arc::clone(self);
-        let closing = tokio::task::spawn_blocking(move || broker.close());
+        let closing = runtime::task::spawn_blocking(move || broker.close());
         let _ = closing.await;
     }
 
@@ -916,7 +916,7 @@ fn serve_probes(settings: &BrokerSettings) -> Result<Arc<HealthProbeState>, Brok
 
 fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BrokerStartError> {
     remoting::listen::bind(address)
-        .and_then(|(listener, address)| Ok((TcpListener::from_std(listener)?, address)))
+        .and_then(|(listener, address)| Ok((listener.register()?, address)))
         .map_err(|source| BrokerStartError::Bind { address, source })
 }
 

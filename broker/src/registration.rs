@@ -96,10 +96,8 @@ fn on_min_broker_id_change(
 pub fn start(
     pending: NamesrvRegistrarReceiver,
     broker: &Arc<BrokerState>,
-) -> std::io::Result<std::thread::JoinHandle<()>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+) -> std::io::Result<runtime::thread::JoinHandle> {
+    let runtime = runtime::task::current_thread_runtime()?;
     let client = broker.node.name_server_client();
     let (registrar, name) = (broker.node.registrar.clone(), broker.node.name().to_owned());
     client.set_handler(move |_, request| on_min_broker_id_change(&registrar, &name, &request));
@@ -116,9 +114,9 @@ pub fn start(
         masterless: MissingMasterTracker::default(),
         was_master: false,
     };
-    std::thread::Builder::new()
-        .name("registration".to_owned())
-        .spawn(move || runtime.block_on(worker.run(pending.commands)))
+    runtime::thread::spawn("registration", move || {
+        runtime.block_on(worker.run(pending.commands))
+    })
 }
 
 /// One address of a name server.
@@ -335,7 +333,7 @@ impl NamesrvRegistrationWorker {
                     if broker.node.config().auto_create_topic_on_all_masters {
                         let servers = self.servers.keys().copied().collect();
                         let client = self.client.clone();
-                        tokio::spawn(propagate_topic(client, servers, broker, topic));
+                        runtime::task::spawn(propagate_topic(client, servers, broker, topic));
                     }
                 }
                 Some(NamesrvRegistrarCommand::Stop(done)) => {
@@ -367,7 +365,7 @@ impl NamesrvRegistrationWorker {
         let mut lookups = JoinSet::new();
         for name in names.clone() {
             let resolver = self.resolver.clone();
-            lookups.spawn(async move {
+            runtime::task::spawn_in(&mut lookups, async move {
                 let found = tokio::time::timeout(LOOKUP_TIMEOUT, resolver.lookup(&name)).await;
                 let found = match found {
                     Ok(found) => found.map_err(|error| error.to_string()),
@@ -448,7 +446,7 @@ impl NamesrvRegistrationWorker {
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
             let (client, address) = (self.client.clone(), address.to_string());
             let (name, own) = (broker.node.name().to_owned(), broker.node.address());
-            waits.spawn(async move {
+            runtime::task::spawn_in(&mut waits, async move {
                 while master_at(&client, &address, &name, limit).await.as_ref() == Some(&own) {
                     tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
                 }
@@ -504,7 +502,7 @@ impl NamesrvRegistrationWorker {
                 let call = full
                     .clone()
                     .send(self.client.clone(), address, timeout(broker), first);
-                self.calls.spawn(call);
+                runtime::task::spawn_in(&mut self.calls, call);
             }
         }
     }
@@ -555,7 +553,7 @@ impl NamesrvRegistrationWorker {
                     timeout(broker),
                     RegistrationFirstStep::Tell,
                 );
-                self.calls.spawn(call);
+                runtime::task::spawn_in(&mut self.calls, call);
             }
         }
     }
@@ -587,7 +585,7 @@ impl NamesrvRegistrationWorker {
             timeout(broker),
             RegistrationFirstStep::Tell,
         );
-        self.calls.spawn(call);
+        runtime::task::spawn_in(&mut self.calls, call);
     }
 
     fn note(&mut self, broker: &BrokerState, outcome: NamesrvRegistrationOutcome) {
@@ -741,7 +739,7 @@ impl NamesrvRegistrationWorker {
             server.connection = None;
             server.master = None;
             let client = self.client.clone();
-            calls.spawn(async move {
+            runtime::task::spawn_in(&mut calls, async move {
                 let to = address.to_string();
                 let leave = async {
                     if let Some(first) = first {
@@ -1148,7 +1146,7 @@ async fn propagate_topic(
             .with_ext("topicSysFlag", topic.topic_sys_flag.to_string())
             .with_ext("order", topic.order.to_string());
         let client = client.clone();
-        calls.spawn(async move {
+        runtime::task::spawn_in(&mut calls, async move {
             (
                 name,
                 client.invoke(&address, command, PROPAGATE_TIMEOUT).await,

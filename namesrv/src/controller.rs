@@ -21,7 +21,7 @@ use std::sync::Arc;
 use remoting::metrics::MetricsPage;
 use remoting::server::{ServerConfig, serve};
 use remoting::{ClientConfig, RemotingClient, TlsContext};
-use tokio::net::TcpListener;
+use runtime::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +48,7 @@ pub struct ControllerStartError {
 pub(crate) struct ControllerServer {
     pub(crate) processor: Arc<ControllerRequestProcessor>,
     raft_client: RemotingClient,
-    thread: std::thread::JoinHandle<()>,
+    thread: runtime::thread::JoinHandle,
 }
 
 impl ControllerServer {
@@ -75,7 +75,7 @@ impl ControllerServer {
             ..ClientConfig::default()
         });
         let raft_client = client.signed_as(settings.accounts.first().cloned().map(Arc::new));
-        let (events, received) = std::sync::mpsc::channel();
+        let (events, received) = runtime::sync::mpsc::channel();
         let processor = Arc::new(ControllerRequestProcessor::new(
             Arc::clone(&settings),
             Arc::clone(&shared),
@@ -98,13 +98,11 @@ impl ControllerServer {
             let sending = shutdown
                 .clone()
                 .run_until_cancelled_owned(sender.run(bodies));
-            processor.tasks.spawn(sending);
+            runtime::task::spawn_tracked(&processor.tasks, sending);
         }
         let raft = RaftThread::open(Arc::clone(&settings), shared, outboxes)
             .map_err(|error| failed(error.to_string()))?;
-        let thread = std::thread::Builder::new()
-            .name("controller".to_owned())
-            .spawn(move || raft.run(&received))
+        let thread = runtime::thread::spawn("controller", move || raft.run(&received))
             .map_err(|error| failed(format!("cannot start a thread: {error}")))?;
         let server = ServerConfig {
             authenticates: server.authenticates || !settings.accounts.is_empty(),
@@ -113,7 +111,7 @@ impl ControllerServer {
         };
         let service = Arc::new(ControllerPortService(Arc::clone(&processor)));
         let serving = serve(listener, server, service, shutdown.clone());
-        processor.tasks.spawn(async move {
+        runtime::task::spawn_tracked(&processor.tasks, async move {
             if let Err(error) = serving.await {
                 tracing::error!("the controller's listener failed: {error}");
             }
@@ -133,7 +131,7 @@ impl ControllerServer {
         self.processor.tasks.wait().await;
         self.raft_client.shutdown().await;
         self.processor.client.shutdown().await;
-        let joined = tokio::task::spawn_blocking(move || self.thread.join()).await;
+        let joined = runtime::task::spawn_blocking(move || self.thread.join()).await;
         if !matches!(joined, Ok(Ok(()))) {
             tracing::error!("the controller's thread has failed");
         }

@@ -581,7 +581,7 @@ impl NamesrvRequestProcessor {
             serialize_type: command.serialize_type,
             oneway: command.is_oneway(),
         };
-        tokio::task::spawn_blocking(move || {
+        runtime::task::spawn_blocking(move || {
             let _held = held;
             let reply = work(&state);
             if !request.oneway {

@@ -12,7 +12,7 @@ use remoting::listen;
 use remoting::proxy_protocol::InvalidProxyAddress;
 use remoting::server::{ServerConfig, serve};
 use remoting::tls::{self, TlsContext};
-use tokio::net::TcpListener;
+use runtime::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -192,7 +192,7 @@ impl NameServer {
                 controller: status.controller.clone(),
             });
             let (server, token) = (server.clone(), shutdown.clone());
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 if let Err(e) = serve(listener, server, processor, token).await {
                     tracing::error!("the listener failed: {e}");
                 }
@@ -204,11 +204,11 @@ impl NameServer {
         let mut tasks =
             Vec::from_iter(listener.map(|listener| accept(listener, PortAudience::Internal)));
         tasks.extend(external.map(|listener| accept(listener, second_port)));
-        tasks.push(tokio::spawn(
+        tasks.push(runtime::task::spawn(
             state.clone().run_unregistrations(waiting, shutdown.clone()),
         ));
-        tasks.push(tokio::spawn(state.run_scan(shutdown.clone())));
-        tasks.push(tokio::spawn(tls.watch(shutdown.clone())));
+        tasks.push(runtime::task::spawn(state.run_scan(shutdown.clone())));
+        tasks.push(runtime::task::spawn(tls.watch(shutdown.clone())));
         Ok(Self {
             shutdown: stop_on_error.disarm(),
             controller,
@@ -264,5 +264,5 @@ fn bind(
         source,
     };
     let (listener, address) = listen::bind(address).map_err(failed)?;
-    Ok((TcpListener::from_std(listener).map_err(failed)?, address))
+    Ok((listener.register().map_err(failed)?, address))
 }

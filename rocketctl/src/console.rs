@@ -1,7 +1,7 @@
 //! The command `console`, and the console of `rocketctl up --console`.
 
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub(crate) fn default_address() -> SocketAddr {
 
 /// A port that is open already, so that nobody learns too late that it is in use.
 pub(crate) struct ConsoleServer {
-    listener: TcpListener,
+    listener: listen::BoundListener,
     address: SocketAddr,
     settings: console::ConsoleSettings,
 }
@@ -119,7 +119,7 @@ impl ConsoleServer {
         }
         let admin =
             AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT);
-        let listener = tokio::net::TcpListener::from_std(self.listener)?;
+        let listener = self.listener.register()?;
         console::serve(listener, admin, self.settings, std::future::pending()).await?;
         Ok(())
     }

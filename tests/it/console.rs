@@ -43,7 +43,7 @@ impl ConsoleClient {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(console::serve(
-            listener,
+            listener.into(),
             admin,
             settings,
             std::future::pending(),

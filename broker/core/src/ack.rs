@@ -10,10 +10,10 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
 use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
+use runtime::sync::Mutex;
 use store::{CommitLogWatermarks, WatermarkWaiters};
 use tokio::sync::Notify;
 use tokio::time::Instant;

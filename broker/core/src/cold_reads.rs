@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 

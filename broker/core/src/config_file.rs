@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fs, io};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
 use protocol::json;
 use remoting::LogThrottle;
+use runtime::sync::{Condvar, Mutex, MutexGuard};
+use runtime::thread::JoinHandle;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 
@@ -154,7 +154,7 @@ fn backup_path(path: &Path) -> PathBuf {
 #[derive(Debug)]
 pub struct ConfigFileWriter {
     shared: Arc<ConfigWriterShared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<JoinHandle>>,
     has_thread: bool,
 }
 
@@ -190,12 +190,10 @@ impl ConfigFileWriter {
     /// Starts the thread.
     pub fn start() -> io::Result<Self> {
         let shared = Arc::new(ConfigWriterShared::default());
-        let thread = std::thread::Builder::new()
-            .name("config-saver".to_owned())
-            .spawn({
-                let shared = Arc::clone(&shared);
-                move || shared.run()
-            })?;
+        let thread = runtime::thread::spawn("config-saver", {
+            let shared = Arc::clone(&shared);
+            move || shared.run()
+        })?;
         Ok(Self {
             shared,
             thread: Mutex::new(Some(thread)),

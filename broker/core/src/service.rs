@@ -7,10 +7,10 @@ use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use runtime::sync::{Condvar, Mutex};
+use runtime::thread::JoinHandle;
 use store::Clock;
 
 /// The wall clock may be set while a service waits, so it is read again in this interval.
@@ -123,7 +123,7 @@ pub struct ServiceRunner {
 }
 
 enum RunningService {
-    Thread(Arc<ServiceSignal>, JoinHandle<()>),
+    Thread(Arc<ServiceSignal>, JoinHandle),
     Manual(Box<dyn Service>),
 }
 
@@ -167,9 +167,7 @@ impl ServiceRunner {
             service.finish();
             steps.unwrap_or_else(|payload| panic::resume_unwind(payload));
         };
-        let thread = std::thread::Builder::new()
-            .name(self.name.to_owned())
-            .spawn(run)?;
+        let thread = runtime::thread::spawn(self.name, run)?;
         *running = Some(RunningService::Thread(signal, thread));
         Ok(())
     }

@@ -3,13 +3,13 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
 use memory::SharedBuffers;
-use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
+use runtime::sync::{Condvar, Mutex};
 use store::{CommitLogWatermarks, MessageStore, PutError};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -194,7 +194,7 @@ impl Default for RequestPools {
 /// Runs tasks that may block. Both the number of running tasks and the number of waiting ones are
 /// limited.
 pub struct BlockingPool {
-    runtime: tokio::runtime::Handle,
+    runtime: runtime::task::Handle,
     permits: Arc<Semaphore>,
     waiting: Arc<AtomicUsize>,
 }
@@ -202,7 +202,7 @@ pub struct BlockingPool {
 impl BlockingPool {
     fn new(threads: usize) -> Self {
         Self {
-            runtime: tokio::runtime::Handle::current(),
+            runtime: runtime::task::Handle::current(),
             permits: Arc::new(Semaphore::new(threads)),
             waiting: Arc::default(),
         }
@@ -219,7 +219,7 @@ impl BlockingPool {
         let (permits, waiting) = (Arc::clone(&self.permits), Arc::clone(&self.waiting));
         self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
-            let done = tokio::task::spawn_blocking(move || {
+            let done = runtime::task::spawn_blocking(move || {
                 let _permit = permit;
                 work();
             });
@@ -235,7 +235,7 @@ impl BlockingPool {
     }
 
     /// The runtime of the pool.
-    pub fn runtime(&self) -> &tokio::runtime::Handle {
+    pub fn runtime(&self) -> &runtime::task::Handle {
         &self.runtime
     }
 
@@ -341,7 +341,7 @@ impl BrokerState {
         let mut end = Some(0);
         if !self.metadata.committer.is_shared() {
             let log = Arc::clone(&self.state_log);
-            let logged = tokio::task::spawn_blocking(move || log.flush_metadata()).await;
+            let logged = runtime::task::spawn_blocking(move || log.flush_metadata()).await;
             end = logged.ok().and_then(Result::ok);
         }
         let agreed = self.metadata.committer.wait_committed(since).await;
@@ -617,7 +617,6 @@ impl BrokerState {
     }
 
     /// The same for any condition. It is checked when a watermark moves, and every `interval`.
-    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
             return epoch == self.acks.epoch();
@@ -625,11 +624,11 @@ impl BrokerState {
         let is_done =
             || is_reached() || self.store.poisoned().is_some() || self.acks.epoch() != epoch;
         self.node.clock.wait(&is_done, &mut || {
-            let deadline = Instant::now() + INNER_PUT_TIMEOUT;
+            let deadline = runtime::time::now() + INNER_PUT_TIMEOUT;
             self.written.waiting.fetch_add(1, Ordering::SeqCst);
             let mut guard = self.written.lock.lock();
-            while !is_done() && Instant::now() < deadline {
-                let until = deadline.min(Instant::now() + interval);
+            while !is_done() && runtime::time::now() < deadline {
+                let until = deadline.min(runtime::time::now() + interval);
                 self.written.moved.wait_until(&mut guard, until);
             }
             drop(guard);

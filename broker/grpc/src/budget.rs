@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
 use memory::{MemoryBudget, MemoryPool, MemoryReservation, SMALL_BYTES, StallDetector};
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 

@@ -15,9 +15,9 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use memory::{ConnectionTaskSet, MemoryBudget};
-use parking_lot::Mutex;
+use runtime::net::{TcpListener, TcpStream};
+use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, ConnectionBudget};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{MasterLink, check_running, master_in, master_of, unavailable};
@@ -73,7 +73,7 @@ impl GroupLinks {
             *checked = Instant::now();
             let (broker, link) = (Arc::clone(broker), Arc::clone(link));
             let (topic, group) = (topic.to_owned(), group.to_owned());
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 let master = master_of(&broker, &topic, &group).await;
                 if master.is_some_and(|address| address != link.address) {
                     link.retired.cancel();

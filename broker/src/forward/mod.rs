@@ -224,7 +224,7 @@ impl RequestForwarder {
         request: &RemotingRequestView<'_>,
     ) {
         if let Some(link) = &self.link {
-            tokio::spawn(link.send(broker, principal, request.to_command()));
+            runtime::task::spawn(link.send(broker, principal, request.to_command()));
         }
     }
 
@@ -360,7 +360,7 @@ impl MasterLink {
             None
         });
         let (opening, heartbeat) = (Arc::clone(&link), link_heartbeat(broker, client.id()));
-        tokio::spawn(async move { opening.connect(heartbeat).await });
+        runtime::task::spawn(async move { opening.connect(heartbeat).await });
         link
     }
 

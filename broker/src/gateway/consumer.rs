@@ -191,7 +191,7 @@ impl GrpcGateway {
                 session.track_leases(&job.group, part.leased_topic(&job), part.queue, part.batch);
             }
             let (session, count) = (Arc::clone(&session), popped.parts.len());
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 tokio::time::sleep(HOLDER_RECORD_DELAY).await;
                 session.record_holder(count);
             });

@@ -26,10 +26,10 @@ use grpc::message::*;
 use grpc::{
     GrpcCallContext, GrpcError, GrpcRequestStream, GrpcResponseChunks, GrpcServerLimits, code,
 };
-use parking_lot::RwLock;
 use protocol::request_code;
 use remoting::signature::SigningKey;
-use tokio::net::TcpListener;
+use runtime::net::TcpListener;
+use runtime::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
@@ -647,7 +647,7 @@ impl grpc::MessagingService for GrpcGateway {
         // The next report is read when the client has taken the reply to this one.
         let (mut reply, replies) = mpsc::channel(0);
         session.attach(commands.clone());
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
                 // Responses of the client to other commands have no effect here.
                 let Some(settings) = report.settings else {

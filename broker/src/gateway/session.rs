@@ -19,7 +19,6 @@ use futures::channel::mpsc::Sender;
 use grpc::message::{NotifyUnsubscribeLiteCommand, Status, TelemetryCommand, client_type};
 use grpc::{GrpcCallContext, GrpcConnectionRef, GrpcError};
 use md5::{Digest as _, Md5};
-use parking_lot::Mutex;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
     SubscriptionData,
@@ -27,6 +26,7 @@ use protocol::body::{
 use protocol::message::{MessageRecordView, java_string_hash};
 use protocol::{LanguageCode, VERSION, request_code, version_number};
 use remoting::Connection;
+use runtime::sync::Mutex;
 
 use super::delivery;
 use crate::authorization::{

@@ -9,7 +9,7 @@ mod upstream_metrics;
 use std::sync::{Arc, OnceLock, Weak};
 
 use broker_core::node::BrokerLifecyclePhase;
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use crate::context::BrokerServices;
 

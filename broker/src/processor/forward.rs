@@ -43,7 +43,7 @@ impl ForwardedClient for Arc<Connection> {
                 client.oneway(request);
             } else {
                 let (client, master) = (Arc::clone(&client), Arc::clone(master));
-                tokio::spawn(async move {
+                runtime::task::spawn(async move {
                     if let Ok(response) = client.invoke(request.clone(), CLIENT_TIMEOUT).await {
                         master.send(&response.reply_to(&request));
                     }
@@ -187,7 +187,7 @@ fn forward(
     connection.begin_waiting(in_flight);
     let response = link.send(broker, principal, command);
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    tokio::spawn(async move {
+    runtime::task::spawn(async move {
         let _memory = memory;
         let response = match (response.await, empty) {
             (Ok(response), _) | (Err(_), Some(response)) => response,

@@ -354,7 +354,7 @@ fn dispatch(
             };
             let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
             let (principal, target) = (principal.clone(), request.reply_key());
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 let _in_flight = in_flight;
                 let answer = ask(state, principal, command).await;
                 asking.send(&reply_to(&target, answer));
@@ -403,7 +403,7 @@ fn respond_after_metadata(
     }
     let target = request.reply_key();
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    tokio::spawn(async move {
+    runtime::task::spawn(async move {
         let confirmed = async {
             if let Some(epoch) = before.log_epoch {
                 broker.confirm_metadata(epoch).await?;

@@ -109,7 +109,7 @@ pub(super) fn pop(
         | PopAttemptOutcome::Memory(_) => {
             let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
             let deadline = asked.received + poll;
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 wait(&broker, &connection, Arc::new(job), &asked, deadline).await;
             });
         }
@@ -404,7 +404,7 @@ pub(super) fn change_leases(
         return connection.defer_request(BACKPRESSURE_PAUSE);
     };
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    tokio::spawn(async move {
+    runtime::task::spawn(async move {
         let _memory = memory;
         leases::loaded(&broker).await;
         let mut changed = PendingPopLeaseChanges::default();

@@ -58,7 +58,7 @@ pub(crate) async fn consume_message_directly(
     let group = request.text("consumerGroup")?.to_owned();
     let members = broker.clients.consumers.group(&group);
     let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
-    let read = tokio::task::spawn_blocking(move || {
+    let read = runtime::task::spawn_blocking(move || {
         let Some(record) = principal.read_message(&state, needs, Some(&group), offset)? else {
             return Ok(None);
         };
@@ -184,7 +184,7 @@ pub(crate) async fn get_consumer_status(
             .with_ext("group", group);
         calls.push((
             member.client_id,
-            tokio::spawn(async move { ask(&connection, question).await }),
+            runtime::task::spawn(async move { ask(&connection, question).await }),
         ));
     }
     for (client_id, call) in calls {

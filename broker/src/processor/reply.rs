@@ -77,7 +77,7 @@ pub(crate) async fn send_reply_message(
     if broker.node.config().store_reply_message_enable && !passed_on {
         let state = Arc::clone(&broker);
         let stored =
-            tokio::task::spawn_blocking(move || store(&state, &principal, &header, &request));
+            runtime::task::spawn_blocking(move || store(&state, &principal, &header, &request));
         if let Ok(Some((id, queue_offset, delay))) = stored.await {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;

@@ -818,7 +818,7 @@ mod tests {
             let address = listener.local_addr().unwrap().to_string();
             let (config, never) = Default::default();
             tokio::spawn(remoting::server::serve(
-                listener,
+                listener.into(),
                 config,
                 Arc::clone(&dispatcher),
                 never,

@@ -186,7 +186,7 @@ fn respond_when_registered(
     topic: Arc<Topic>,
 ) {
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    tokio::spawn(async move {
+    runtime::task::spawn(async move {
         match wait_for_new_topic(&broker, &topic).await {
             Some(topic_end) => response.end = response.end.max(topic_end),
             None => response.code = response_code::FLUSH_DISK_TIMEOUT,

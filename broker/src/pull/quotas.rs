@@ -40,7 +40,7 @@ pub(crate) fn serve_pull(
     job.admit_waiting()?;
     job.suspend = job.suspend.and_then(|time| time.checked_sub(delay));
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
-    tokio::spawn(async move {
+    runtime::task::spawn(async move {
         tokio::time::sleep(delay).await;
         if connection.is_open() {
             let mut out = BytesMut::new();

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::service::{NextStep, Service, ServiceSignal};
-use parking_lot::Mutex;
 use protocol::message::{MessageRecordView, property};
+use runtime::sync::Mutex;
 use store::{
     CompactionScan, ConsumeQueue, NewestRecordOfKey, PutError, PutMessage, TagsCode, error_chain,
 };

@@ -7,11 +7,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use protocol::frame::split_frame;
 use protocol::{RemotingCommand, RemotingHeaderCache};
 use remoting::server::{RemotingRequestView, RemotingService};
 use remoting::{Connection, InvokeError};
+use runtime::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::processor::{ConnectionState, RequestDispatcher};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use broker_core::delay::delivery::{DueMessageDestination, EscapeBridge, EscapeMessage};
 use config::broker::{BrokerRole, FlushDiskType};
-use parking_lot::Mutex;
 use protocol::body::{HeartbeatData, ProducerData};
 use protocol::{RemotingCommand, request_code};
+use runtime::sync::Mutex;
 use store::StoreStep;
 
 use super::history::History;

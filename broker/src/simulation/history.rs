@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use config::broker::{BrokerRole, FlushDiskType};
 use fastrand::Rng;
+use harness::Volume;
 use protocol::{RemotingCommand, response_code};
 use store::{MessageStore, StoreStep};
 use tempfile::TempDir;
@@ -14,7 +15,6 @@ use tokio::time::Instant;
 use super::connection::ResponseFuture;
 use super::consumers::PoppedMessage;
 use super::link::{SharedLink, ha_steps};
-use super::machine::Volume;
 use super::model::{
     COMPACTED_TOPIC, Event, LITE_PARENT, MAX_QUEUES, Model, Name, PULL_RETRIES, TOPICS,
 };

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 
 use broker_core::BrokerState;
 use broker_core::replication::replicas::{InSyncPolicy, SlaveReplica};
-use parking_lot::Mutex;
 use protocol::body::{BrokerData, ClusterInfo};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
+use runtime::sync::Mutex;
 use store::MessageStore;
 
 use super::process::{BROKER_NAME, SimulatedBroker};

@@ -5,7 +5,7 @@
 //! a request, a step of background work, some bytes for the slave, or a fault. Then the faults end
 //! and everything must drain. The same seed always gives the same history.
 //!
-//! * [`machine`]: time, and a disk with power cuts.
+//! * [`machine`]: the time.
 //! * [`process`]: a running broker. [`link`]: replication between two of them.
 //! * [`model`]: what the group must contain, for each prefix of its log.
 //! * [`history`]: the table of operations, and the loop that draws from it.
@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use self::history::History;
 

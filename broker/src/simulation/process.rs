@@ -16,6 +16,7 @@ use broker_core::service::NextStep;
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::Redacted;
 use futures::FutureExt as _;
+use harness::Volume;
 use protocol::RemotingCommand;
 use remoting::TlsContext;
 use store::{Clock, MessageStore, StoreConfig, StoreStep};
@@ -23,7 +24,7 @@ use tokio::runtime::Runtime;
 
 use super::connection::{ResponseFuture, SimulatedConnection};
 use super::link::SharedLink;
-use super::machine::{SimulatedTime, Volume};
+use super::machine::SimulatedTime;
 use crate::background::BackgroundServices;
 use crate::context::BrokerServices;
 use crate::processor::RequestDispatcher;

@@ -3,8 +3,7 @@
 //! There are two clocks. The wall clock gives timestamps, but it can be set forward or back while a
 //! broker runs. Waiting times, expiry and measurements use the monotonic clock.
 
-use std::sync::LazyLock;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Start value of the monotonic clock. It is above zero, so that zero always means "long ago".
 const MONOTONIC_BEGIN: Duration = Duration::from_hours(24);
@@ -36,20 +35,13 @@ pub trait Clock: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the default of an injected clock"
-)]
 impl Clock for SystemClock {
     fn now_ms(&self) -> i64 {
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |d| d.as_millis() as i64)
+        runtime::time::unix_ms()
     }
 
     fn monotonic(&self) -> Duration {
-        static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        MONOTONIC_BEGIN + BEGAN.elapsed()
+        MONOTONIC_BEGIN + runtime::time::uptime()
     }
 }
 

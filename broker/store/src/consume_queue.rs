@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
+use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::lmq::is_light_queue;
 use crate::commit_log::record;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use crate::clock::Clock;
 use crate::commit_log::record::{i32_at, i64_at};

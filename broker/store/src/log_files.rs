@@ -170,8 +170,7 @@ impl ReadOnlyCommitLog {
                     });
                 }
                 RecoveryOffsetsReadResult::Nothing | RecoveryOffsetsReadResult::Outdated => {
-                    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
-                    std::thread::sleep(READ_RETRY_DELAY);
+                    runtime::thread::sleep(READ_RETRY_DELAY);
                 }
             }
         }

@@ -32,11 +32,11 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock, Weak};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, ReentrantMutex, RwLock};
+use runtime::sync::{Condvar, Mutex, ReentrantMutex, RwLock};
+use runtime::thread::JoinHandle;
 use smallvec::SmallVec;
 
 use self::open::RecoveredStore;
@@ -324,7 +324,7 @@ pub struct MessageStore {
     cuts: AtomicU64,
     checkpoint: Mutex<StoreCheckpointState>,
     signals: Arc<StoreThreadSignals>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle>>,
     root_lock: Mutex<Option<StoreDirLock>>,
 }
 
@@ -542,9 +542,7 @@ impl MessageStore {
                 round(&store);
             }
         };
-        let handle = std::thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(body)
+        let handle = runtime::thread::spawn(name, body)
             .map_err(|e| StoreError::io("start a thread for", &self.config.root, e))?;
         self.threads.lock().push(handle);
         Ok(())
@@ -709,7 +707,6 @@ impl MessageStore {
 
     /// Waits until the log is synced up to `position`. Returns false if the store fails or the time
     /// is over.
-    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
         let is_done = || {
             let is_done = self.flushed() >= position || self.poisoned.load(Ordering::Acquire);
@@ -720,10 +717,10 @@ impl MessageStore {
             is_done
         };
         self.clock.wait(&is_done, &mut || {
-            let deadline = Instant::now() + timeout;
+            let deadline = runtime::time::now() + timeout;
             let mut guard = self.flush_done.0.lock();
-            while !is_done() && Instant::now() < deadline {
-                let retry = Instant::now() + FLUSH_REQUEST_INTERVAL;
+            while !is_done() && runtime::time::now() < deadline {
+                let retry = runtime::time::now() + FLUSH_REQUEST_INTERVAL;
                 self.flush_done
                     .1
                     .wait_until(&mut guard, deadline.min(retry));
@@ -971,9 +968,8 @@ impl MessageStore {
         ] {
             signal.raise();
         }
-        let current = std::thread::current().id();
         for handle in std::mem::take(&mut *self.threads.lock()) {
-            if handle.thread().id() != current {
+            if !handle.is_current() {
                 let _ = handle.join();
             }
         }

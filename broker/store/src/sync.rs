@@ -11,7 +11,7 @@ use std::ops::Range;
 pub(crate) use std::sync::Arc;
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
-pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+pub(crate) use runtime::sync::{Condvar, Mutex, MutexGuard, RwLock};
 
 /// Size of a chunk of the ring. Small, so that memory is used only when needed, but large enough
 /// that most batches fit into one chunk.

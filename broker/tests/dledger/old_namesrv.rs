@@ -82,7 +82,7 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
     let address = listener.local_addr().unwrap();
     let (names, stop) = (Arc::new(OldNameServer::default()), CancellationToken::new());
     let serving = server::serve(
-        listener,
+        listener.into(),
         ServerConfig::default(),
         Arc::clone(&names),
         stop.clone(),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use harness::{TIMEOUT, eventually};
-use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
+use runtime::sync::Mutex;
 
 use crate::common::load::{TOPIC, message};
 use crate::group::DLedgerCluster;

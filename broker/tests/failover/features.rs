@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use harness::{GroupTimeouts, TIMEOUT, eventually, request, send_request};
-use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::client::RemotingClient;
+use runtime::sync::Mutex;
 
 use crate::common::load::CALL_LIMIT;
 use crate::faults::fail_masters;

@@ -322,7 +322,7 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         code::AUTH_LIST_ACL => &[("subjectFilter", "u"), ("resourceFilter", "T")],
         // What our brokers ask each other.
         21_004 => &[("knownVersion", "{}"), ("usersAfter", "u")],
-        21_001..=21_003 => &[("caller", "127.0.0.1:1"), ("from", "0"), ("to", "9")],
+        21_001..=21_003 | 21_005 => &[("caller", "127.0.0.1:1"), ("from", "0"), ("to", "9")],
         _ => return None,
     };
     let body = match code {

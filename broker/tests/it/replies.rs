@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use harness::{eventually, name_server, small_config, start_broker};
-use parking_lot::Mutex;
 use protocol::body::{HeartbeatData, ProducerData};
 use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::{RemotingCommand, request_code, response_code};
+use runtime::sync::Mutex;
 
 use crate::support::TestClient;
 

@@ -302,7 +302,7 @@ async fn the_permissions_of_accounts_are_not_dropped_for_users_without_any() {
 
 /// Keeps the requests that it gets.
 #[derive(Default)]
-struct RecordingNameServer(parking_lot::Mutex<Vec<RemotingCommand>>);
+struct RecordingNameServer(runtime::sync::Mutex<Vec<RemotingCommand>>);
 
 impl remoting::RemotingService for RecordingNameServer {
     type ConnectionState = ();
@@ -332,7 +332,7 @@ async fn a_broker_signs_nothing_that_it_sends_to_a_name_server() {
     let name_server = Arc::new(RecordingNameServer::default());
     let (limits, never) = Default::default();
     tokio::spawn(remoting::serve(
-        listener,
+        listener.into(),
         limits,
         Arc::clone(&name_server),
         never,

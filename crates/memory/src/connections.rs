@@ -43,7 +43,7 @@ impl ConnectionTaskSet {
         } else if self.unidentified.len() > 2 * self.tasks.len() {
             self.unidentified.retain(is_replaceable);
         }
-        let task = self.tasks.spawn(task);
+        let task = runtime::task::spawn_in(&mut self.tasks, task);
         self.unidentified.push_back((task, Box::new(is_identified)));
         true
     }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use crate::{MemoryBudget, MemoryReservation};
 

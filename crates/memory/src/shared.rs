@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 /// The buffers that are being sent. It keeps none of them alive.
 ///

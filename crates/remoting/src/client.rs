@@ -6,15 +6,14 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::{Mutex, RwLock};
 use protocol::{RemotingCommand, SerializeType};
-use tokio::net::TcpStream;
+use runtime::net::TcpStream;
+use runtime::sync::{Mutex, RwLock};
 use tokio_util::task::TaskTracker;
 
 use crate::connection::{Connection, InvokeError, RemotingRequestView, SharedConnectionState};
@@ -286,7 +285,7 @@ impl RemotingClient {
         let attempt = async {
             let mut last = None;
             for target in config.resolver.lookup(address).await? {
-                match connect_from(config.bind, target).await {
+                match TcpStream::connect_from(config.bind, target).await {
                     Ok(stream) => {
                         return match &config.tls {
                             Some(tls) => tls.connect(address, stream).await,
@@ -320,7 +319,7 @@ impl RemotingClient {
             Arc::clone(&self.inner.service),
             Arc::clone(&connection),
         );
-        self.inner.tasks.spawn(async move {
+        runtime::task::spawn_tracked(&self.inner.tasks, async move {
             crate::connection::run_over(&handle, stream, &config.limits, &*service).await;
         });
         Ok(connection)
@@ -342,20 +341,5 @@ impl RemotingClient {
         self.inner.shared.stop();
         self.inner.tasks.close();
         self.inner.tasks.wait().await;
-    }
-}
-
-async fn connect_from(bind: Option<std::net::IpAddr>, target: SocketAddr) -> io::Result<TcpStream> {
-    match bind {
-        Some(source) if source.is_ipv4() == target.is_ipv4() => {
-            let socket = if target.is_ipv4() {
-                tokio::net::TcpSocket::new_v4()?
-            } else {
-                tokio::net::TcpSocket::new_v6()?
-            };
-            socket.bind(SocketAddr::new(source, 0))?;
-            socket.connect(target).await
-        }
-        _ => TcpStream::connect(target).await,
     }
 }

@@ -26,15 +26,15 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use memory::{MemoryPool, SMALL_BYTES, StallDetector};
-use parking_lot::Mutex;
 use protocol::command::{DetachedReplyTarget, ReplyTarget};
 use protocol::frame::{MAX_BODY, split_frame};
 use protocol::{
     DecodeError, RemotingCommand, RemotingHeaderCache, RemotingHeaderView, SerializeType,
 };
+use runtime::net::TcpStream;
+use runtime::net::{OwnedReadHalf, OwnedWriteHalf};
+use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::io::poll_read_buf;
@@ -182,14 +182,7 @@ impl AsyncWrite for SplitSocket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        let stream: &TcpStream = (*self.write).as_ref();
-        loop {
-            std::task::ready!(stream.poll_write_ready(cx))?;
-            match stream.try_write(bytes) {
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                done => return Poll::Ready(done),
-            }
-        }
+        self.write.poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -474,7 +467,7 @@ impl Connection {
     }
 
     /// Wakes the task for new frames. Returns false if they were too many.
-    fn announce(&self, mut outbox: parking_lot::MutexGuard<'_, Outbox>) -> bool {
+    fn announce(&self, mut outbox: runtime::sync::MutexGuard<'_, Outbox>) -> bool {
         let waker = outbox.waker.take();
         let full = outbox.frames.len() + outbox.unsent > self.outbox_hard_limit;
         // The task of a closed connection may have emptied the outbox for the last time.

@@ -9,7 +9,6 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +19,8 @@ use hyper::http::uri::Authority;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
+use runtime::net::{TcpListener, TcpStream};
+use runtime::thread::JoinHandle;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -130,7 +130,7 @@ fn connection_builder() -> hyper::server::conn::http1::Builder {
 pub struct HealthProbeServer {
     address: SocketAddr,
     shutdown: CancellationToken,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<JoinHandle>,
 }
 
 impl HealthProbeServer {
@@ -180,27 +180,23 @@ pub fn serve_on_default_port(
 }
 
 fn start(
-    listener: std::net::TcpListener,
+    listener: runtime::net::BoundListener,
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
     gives_way: bool,
 ) -> io::Result<HealthProbeServer> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = runtime::task::current_thread_runtime()?;
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
-    let thread = std::thread::Builder::new()
-        .name("http".to_owned())
-        .spawn(move || {
-            runtime.block_on(async {
-                let given_up = gives_way.then(PortReleaseHandler::default);
-                if let Err(error) = accept_loop(listener, health, stop, given_up).await {
-                    tracing::error!(%error, "HTTP server failed");
-                }
-            });
-            runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
-        })?;
+    let thread = runtime::thread::spawn("http", move || {
+        runtime.block_on(async {
+            let given_up = gives_way.then(PortReleaseHandler::default);
+            if let Err(error) = accept_loop(listener, health, stop, given_up).await {
+                tracing::error!(%error, "HTTP server failed");
+            }
+        });
+        runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
+    })?;
     Ok(HealthProbeServer {
         address,
         shutdown,
@@ -225,12 +221,12 @@ impl PortReleaseHandler {
 }
 
 async fn accept_loop(
-    listener: std::net::TcpListener,
+    listener: runtime::net::BoundListener,
     health: Arc<dyn HealthCheck>,
     shutdown: CancellationToken,
     given_up: Option<PortReleaseHandler>,
 ) -> io::Result<()> {
-    let listener = TcpListener::from_std(listener)?;
+    let listener = listener.register()?;
     let port = listener.local_addr()?.port();
     let mut connections = HttpConnectionSet::new(MAX_CONNECTIONS);
     let collector = Arc::new(Semaphore::new(1));
@@ -342,7 +338,7 @@ impl HttpConnectionSet {
         self.make_room();
         let served =
             connection_builder().serve_connection(TokioIo::new(stream), service_fn(respond));
-        let task = self.tasks.spawn(async move {
+        let task = runtime::task::spawn_in(&mut self.tasks, async move {
             if let Err(error) = served.await {
                 tracing::debug!(%error, "HTTP connection ended");
             }
@@ -371,7 +367,7 @@ async fn metrics(health: Arc<dyn HealthCheck>, collector: Arc<Semaphore>) -> Opt
         let _permit = permit;
         health.metrics()
     };
-    tokio::task::spawn_blocking(collect).await.ok()
+    runtime::task::spawn_blocking(collect).await.ok()
 }
 
 async fn handle_request(
@@ -465,7 +461,7 @@ mod tests {
     /// Its metrics wait for a disk that hangs.
     struct HangingHealthCheck {
         asked: std::sync::mpsc::Sender<()>,
-        disk: parking_lot::Mutex<()>,
+        disk: runtime::sync::Mutex<()>,
     }
 
     impl HealthCheck for HangingHealthCheck {
@@ -490,7 +486,7 @@ mod tests {
         let (asked, heard) = std::sync::mpsc::channel();
         let health = Arc::new(HangingHealthCheck {
             asked,
-            disk: parking_lot::Mutex::new(()),
+            disk: runtime::sync::Mutex::new(()),
         });
         let server = serve("127.0.0.1:0".parse().unwrap(), health.clone()).unwrap();
         let address = server.address();

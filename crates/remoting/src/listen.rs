@@ -6,13 +6,10 @@
 //! configured to use the port gets it, see [`crate::http::serve_on_default_port`].
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::time::{Duration, Instant};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
-
-/// Limit of connections that wait to be accepted.
-const BACKLOG: i32 = 1024;
+pub use runtime::net::{BoundListener, TcpListener};
 
 /// Limit for the response of a server that holds a default port. It has a thread only for this, so
 /// it answers at once.
@@ -28,15 +25,16 @@ pub(crate) const RELEASE: &str = "RELEASE";
 /// # Errors
 ///
 /// If the address is in use or cannot be bound for another reason.
-#[expect(clippy::disallowed_methods, reason = "blocks its thread")]
-pub fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+pub fn bind(address: SocketAddr) -> io::Result<(BoundListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && is_released(address) => {
             // A child process that the other server is just starting has a copy of its socket.
-            let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
+            let deadline = runtime::time::now() + PORT_RELEASE_TIMEOUT;
             loop {
                 match bind_if_free(address) {
-                    Err(_) if Instant::now() < deadline => std::thread::sleep(REBIND_INTERVAL),
+                    Err(_) if runtime::time::now() < deadline => {
+                        runtime::thread::sleep(REBIND_INTERVAL)
+                    }
                     bound => return bound,
                 }
             }
@@ -46,18 +44,18 @@ pub fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// The same without asking another server to release the port.
-pub(crate) fn bind_if_free(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+pub(crate) fn bind_if_free(address: SocketAddr) -> io::Result<(BoundListener, SocketAddr)> {
     let port = address.port();
     let listener = if address.ip().is_unspecified() {
-        match open((Ipv6Addr::UNSPECIFIED, port).into()) {
+        match BoundListener::bind((Ipv6Addr::UNSPECIFIED, port).into()) {
             Err(error) if !is_refused(&error) => {
                 tracing::debug!(%error, "no IPv6 on this machine");
-                open((Ipv4Addr::UNSPECIFIED, port).into())
+                BoundListener::bind((Ipv4Addr::UNSPECIFIED, port).into())
             }
             opened => opened,
         }
     } else {
-        open(address)
+        BoundListener::bind(address)
     }?;
     let port = listener.local_addr()?.port();
     Ok((listener, SocketAddr::new(address.ip(), port)))
@@ -69,19 +67,6 @@ fn is_refused(error: &io::Error) -> bool {
         error.kind(),
         ErrorKind::AddrInUse | ErrorKind::PermissionDenied
     )
-}
-
-fn open(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    // After a restart, the port can be used again while old connections are in TIME_WAIT.
-    socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket.into())
 }
 
 /// Converts the address of an IPv4 client. A socket for both families reports it as
@@ -118,23 +103,23 @@ fn is_released(address: SocketAddr) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn every_address_means_both_families_and_ipv4_clients_keep_their_form() {
+    #[tokio::test]
+    async fn every_address_means_both_families_and_ipv4_clients_keep_their_form() {
         for every in ["0.0.0.0:0", "[::]:0"] {
             let (listener, address) = bind(every.parse().unwrap()).unwrap();
-            listener.set_nonblocking(false).unwrap();
+            let listener = listener.register().unwrap();
             assert_eq!(
                 address.ip().to_string(),
                 every[..every.len() - 2].trim_matches(['[', ']'])
             );
             let port = address.port();
             let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-            let (_, peer) = listener.accept().unwrap();
+            let (_, peer) = listener.accept().await.unwrap();
             assert_eq!(canonical(peer), client.local_addr().unwrap());
             // This needs a machine with IPv6.
-            if TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
+            if std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
                 let client = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).unwrap();
-                let (_, peer) = listener.accept().unwrap();
+                let (_, peer) = listener.accept().await.unwrap();
                 assert_eq!(canonical(peer), client.local_addr().unwrap());
             }
         }

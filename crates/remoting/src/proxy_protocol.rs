@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use ppp::{v1, v2};
+use runtime::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
 
 use crate::listen::canonical;
 
@@ -147,7 +147,8 @@ mod tests {
         let mut balancer = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let (mut stream, peer) = listener.accept().await.unwrap();
+        let (stream, peer) = listener.accept().await.unwrap();
+        let mut stream = TcpStream::from(stream);
         let bytes = [header, REST].concat();
         tokio::spawn(async move {
             for byte in bytes {

@@ -88,7 +88,7 @@ impl HostResolver {
                 .map(|ip| SocketAddr::new(ip, port))
                 .collect());
         }
-        let mut found: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
+        let mut found = runtime::net::lookup_host(host, port).await?;
         found.dedup();
         if found.is_empty() {
             return Err(io::Error::new(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use memory::ConnectionTaskSet;
 use protocol::{RemotingCommand, response_code};
-use tokio::net::{TcpListener, TcpStream};
+use runtime::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::SharedConnectionState;

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, RwLock};
-use tokio::net::TcpStream;
+use runtime::net::TcpStream;
+use runtime::sync::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector, rustls};
@@ -310,7 +310,7 @@ impl TlsContext {
                 () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             }
             let tls = Arc::clone(&self);
-            match tokio::task::spawn_blocking(move || tls.refresh()).await {
+            match runtime::task::spawn_blocking(move || tls.refresh()).await {
                 Ok(Ok(true)) => {
                     tracing::info!("the certificates were read again");
                     self.warn_of_expiry();

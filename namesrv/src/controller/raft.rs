@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use broker_raft::entry::{Membership, RaftEntryKind, RaftEntryLog as _};
@@ -16,13 +15,14 @@ use broker_raft::message::{RaftPeerMessage, RaftPeerMessageType};
 use bytes::Bytes;
 use protocol::controller::GroupState;
 use remoting::LogThrottle;
+use runtime::sync::mpsc::{Receiver, RecvTimeoutError};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::leadership::Leadership;
 use super::log::{self, ControllerStoreError, HardStateFile, TableLog};
 use super::settings::ControllerSettings;
-use super::state::{SharedControllerState, wall_clock_ms};
+use super::state::SharedControllerState;
 use super::transport::{self, RaftEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -82,7 +82,7 @@ impl RaftThread {
             election_timeout: settings.election_timeout.duration(),
             unclean: false,
             tables: log.last_index(),
-            now_ms: wall_clock_ms().unsigned_abs(),
+            now_ms: runtime::time::unix_ms().unsigned_abs(),
             seed: fastrand::u64(..),
         };
         let mut member = RaftMember::new(raft, saved, log, file, Arc::clone(&gate))?;

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -22,13 +21,14 @@ use protocol::{RemotingCommand, request_code as request, response_code as respon
 use remoting::server::{RemotingRequestView, RemotingService};
 use remoting::signature::{SignedRequest, SigningKey};
 use remoting::{Connection, InvokeError, RemotingClient, TlsContext};
+use runtime::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::leadership::{Leadership, TableFull};
 use super::settings::{ControllerPeer, ControllerSettings};
-use super::state::{SharedControllerState, wall_clock_ms};
+use super::state::SharedControllerState;
 use super::transport::{self, IDENTITY_FIELD, RaftEvent};
 
 /// The requests that everybody may send. Like routes, they show addresses and change nothing.
@@ -289,7 +289,7 @@ impl ControllerRequestProcessor {
     ) {
         let (this, connection) = (Arc::clone(self), Arc::clone(connection));
         let (code, target) = (view.header.code, view.reply_key());
-        self.tasks.spawn(async move {
+        runtime::task::spawn_tracked(&self.tasks, async move {
             let _permit = permit;
             if let Some(result) = this.shutdown.run_until_cancelled(work).await {
                 let reply = result.unwrap_or_else(|error| this.refusal(code, &error));
@@ -424,7 +424,7 @@ impl ControllerRequestProcessor {
     async fn heartbeat(&self, term: u64, group: &str, id: MemberId) -> Result<RemotingCommand> {
         let scope = (term, Some(group));
         let decide = |own: &mut Leadership, now| {
-            let change = (own.controller).decide(&own.table, group, now, wall_clock_ms());
+            let change = (own.controller).decide(&own.table, group, now, runtime::time::unix_ms());
             change.map_or(Ok(()), |change| self.stage(own, change))
         };
         self.once_settled(scope, decide).await?;
@@ -482,7 +482,7 @@ impl ControllerRequestProcessor {
             .map(i64::unsigned_abs);
         let request = |own: &mut Leadership, now| {
             let epoch = row_of(own, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
-            let (table, times) = (&own.table, (now, wall_clock_ms()));
+            let (table, times) = (&own.table, (now, runtime::time::unix_ms()));
             match (own.controller).promote(table, group, target, fields.accept_loss, times)? {
                 Promotion::Awaited(id) => Ok((id, epoch, None)),
                 Promotion::Forced(change, loss) => {

@@ -1,11 +1,11 @@
 //! What the Raft thread and the tasks of requests share.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::controller::{ElectionReason, GroupStatus};
 use remoting::metrics::MetricsPage;
+use runtime::sync::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -109,11 +109,4 @@ impl SharedControllerState {
 /// A name from the network as the value of a label, which the encoder does not escape.
 fn label(name: &str) -> String {
     name.replace(|c: char| c == '"' || c == '\\' || c.is_control(), "_")
-}
-
-/// The wall clock in ms since 1970.
-#[expect(clippy::disallowed_methods, reason = "the name server's wall clock")]
-pub(super) fn wall_clock_ms() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| i64::try_from(now.as_millis()).unwrap_or(i64::MAX))
 }

@@ -3,7 +3,6 @@
 //! the message has arrived, which shows a dead connection or a wrong account.
 
 use std::io;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use broker_raft::entry::RaftEntryLog;
@@ -11,6 +10,7 @@ use broker_raft::message::{MAX_ENCODED, RaftPeerMessage};
 use bytes::Bytes;
 use protocol::{RemotingCommand, request_code};
 use remoting::{LogThrottle, RemotingClient};
+use runtime::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 

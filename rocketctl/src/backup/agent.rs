@@ -25,7 +25,6 @@ use remoting::listen;
 use remoting::metrics::{MetricLabels, MetricsPage};
 use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tower_service::Service as _;
@@ -454,7 +453,7 @@ impl BackupAgent {
 fn serve(address: SocketAddr, shared: Arc<BackupAgentState>) -> Result<()> {
     let (listener, _) =
         listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-    let listener = TcpListener::from_std(listener)?;
+    let listener = listener.register()?;
     let metrics = async |State(shared): State<Arc<BackupAgentState>>| {
         let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
         ([(CONTENT_TYPE, kind)], shared.metrics())

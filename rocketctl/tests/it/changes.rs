@@ -187,7 +187,7 @@ fn the_forms_of_the_console_change_only_what_is_filled_in() {
     };
     let (admin, stop) = (c.admin().clone(), std::future::pending());
     c.runtime
-        .spawn(::console::serve(listener, admin, settings, stop));
+        .spawn(::console::serve(listener.into(), admin, settings, stop));
     let request = |first: &str, body: &str| {
         let (mut stream, length) = (TcpStream::connect(address).unwrap(), body.len());
         let kind = "content-type: application/x-www-form-urlencoded";

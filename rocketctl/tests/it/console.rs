@@ -42,7 +42,7 @@ async fn a_group_with_failover_shows_its_epoch_and_its_last_election() {
     let settings = ::console::ConsoleSettings::default();
     let stop = std::future::pending();
     tokio::spawn(::console::serve(
-        listener,
+        listener.into(),
         rig.admin.clone(),
         settings,
         stop,

@@ -174,7 +174,7 @@ pub(crate) async fn serve(servers: Arc<FakeServers>) -> Result<()> {
             ..ServerConfig::default()
         };
         tokio::spawn(remoting::serve(
-            listener,
+            listener.into(),
             config,
             responses,
             CancellationToken::new(),

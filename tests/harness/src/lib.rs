@@ -13,6 +13,7 @@ mod groups;
 mod ports;
 pub mod proxy;
 mod test_broker;
+mod volume;
 mod wait;
 
 pub use client::{
@@ -28,4 +29,5 @@ pub use ports::{free_port, free_ports};
 pub use test_broker::{
     TestBroker, TestBrokerBuilder, settled_log_end, small_config, spawn_broker, start_broker,
 };
+pub use volume::{SimulatedDisk, Volume};
 pub use wait::{PollOutcome, TIMEOUT, eventually, eventually_blocking};

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use remoting::fingerprint::FileFingerprint;
 use remoting::signature::SigningKey;
+use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 

@@ -3,9 +3,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use memory::{MemoryPool, MemoryReservation};
-use parking_lot::RwLock;
 use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use runtime::sync::RwLock;
 
 use super::{ClientChannelInfo, ledger};
 

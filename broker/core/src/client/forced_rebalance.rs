@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use tokio::time::Instant;
 
 /// Which groups pull, and which are made to give up their queues.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use protocol::body::{ConsumerData, SubscriptionData};
+use runtime::sync::Mutex;
 
 /// Limit for all clients: about 100,000 usual memberships.
 pub(super) const MAX_BYTES: usize = 64 << 20;

@@ -21,11 +21,11 @@ pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistrationOutcome};
 pub use forced_rebalance::ForcedRebalanceTable;
 pub use forwarding::{ForwardedRequestGuard, ForwardingState};
 pub use ledger::{ClientRegistration, RegistrationLedger};
-use parking_lot::RwLock;
 pub use producer::ProducerManager;
 use protocol::LanguageCode;
 use remoting::Connection;
 pub use routes::TopicRouteCache;
+use runtime::sync::RwLock;
 
 /// A client on one connection, as described by its last heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]

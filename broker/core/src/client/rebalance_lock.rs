@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use memory::{MemoryPool, MemoryReservation};
-use parking_lot::Mutex;
 use protocol::body::MessageQueue;
+use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// As upstream's `rocketmq.broker.rebalance.lockMaxLiveTime`. Clients renew their locks every 20 s.

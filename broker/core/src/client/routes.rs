@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use admin::AdminClient;
 use config::broker::GRPC_PORT_FIELD;
-use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
 use protocol::constants::EXTERNAL_ADDRESSES;
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::RemotingClient;
+use runtime::sync::Mutex;
 use tokio::time::Instant;
 
 /// Limit of the wait for a name server. Clients give up after 3 s.

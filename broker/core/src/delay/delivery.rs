@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::message::{MessageRecordView, property, remove_property, set_property, tags_code};
+use runtime::sync::Mutex;
 use store::{ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage, TagsCode};
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};

@@ -22,9 +22,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
 use protocol::message::{MAX_PROPERTIES, MessageRecordView};
+use runtime::sync::Mutex;
 use store::{Clock, DiskReservePriority, MessageArrival, MessageStore};
 
 use super::delivery::{

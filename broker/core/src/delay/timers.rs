@@ -17,11 +17,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use protocol::message::{
     MessageRecordView, find_property, java_string_hash, property, remove_property, set_property,
 };
+use runtime::sync::Mutex;
 use store::{
     Clock, DiskReservePriority, LastShutdown, MessageArrival, MessageStore, TIMER_DEL_UNIQKEY,
     TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver,

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use memory::{MemoryBudget, PollReservation, SharedPollMemory};
-use parking_lot::RwLock;
 use protocol::message::{find_property, java_string_hash, property};
+use runtime::sync::RwLock;
 use smallvec::SmallVec;
 
 use crate::filter::sql92::{SqlExpression, SqlSyntaxError};

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::lite::{LiteSubscriptionAction, parse_queue_name};
+use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use store::{Clock, MessageArrival};

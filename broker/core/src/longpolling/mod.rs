@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
 use memory::PollReservation;
-use parking_lot::Mutex;
 use protocol::SerializeType;
 use protocol::command::DetachedReplyTarget;
 use remoting::Connection;
+use runtime::sync::Mutex;
 use smallvec::SmallVec;
 use store::{ConsumeQueue, GetMessageRequest, MessageArrival, MessageStore};
 use tokio::sync::Notify;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use store::{MessageArrival, MessageStore};
 use tokio::sync::Notify;
 

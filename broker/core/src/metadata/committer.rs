@@ -10,8 +10,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use store::PutError;
 
@@ -333,7 +333,7 @@ impl MetadataCommitter for LocalMetadataCommitter {
         Box::pin(async {
             if !self.config_writer.is_idle() {
                 let config_writer = Arc::clone(&self.config_writer);
-                let _ = tokio::task::spawn_blocking(move || config_writer.flush()).await;
+                let _ = runtime::task::spawn_blocking(move || config_writer.flush()).await;
             }
             Ok(())
         })

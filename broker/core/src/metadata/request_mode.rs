@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use protocol::body::{MessageRequestModeSerializeWrapper, SetMessageRequestModeRequestBody};
+use runtime::sync::Mutex;
 
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;

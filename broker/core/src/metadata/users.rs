@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use remoting::signature::SigningKey;
+use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use store::Clock;
 

@@ -15,9 +15,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use config::broker::BrokerConfig;
 use memory::MemoryBudget;
-use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use remoting::{ClientConfig, RemotingClient, TlsContext};
+use runtime::sync::Mutex;
 use store::Clock;
 use tokio::sync::Notify;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::body::TopicConfig;
+use runtime::sync::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Longest delay of a response that waits for the registration of a new topic.

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use protocol::body::{BrokerStatsData, BrokerStatsItem};
+use runtime::sync::{Mutex, RwLock};
 
 pub const TOPIC_PUT_NUMS: &str = "TOPIC_PUT_NUMS";
 pub const TOPIC_PUT_SIZE: &str = "TOPIC_PUT_SIZE";

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use runtime::sync::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use self::queue::{PopBatchId, PopLeaseHolder, QueuePopLeases};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use protocol::quota::{Quota, QuotaKind};
+use runtime::sync::Mutex;
 
 use self::rate::RateLimit;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use runtime::sync::{Condvar, Mutex};
 
 use crate::service::ServiceSignal;
 

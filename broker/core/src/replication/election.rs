@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole};
 use controller::member::GroupMember;
-use parking_lot::{Mutex, MutexGuard};
+use runtime::sync::{Mutex, MutexGuard};
 
 /// Whether a send in controller mode waits for all in-sync slaves. Upstream ignores `brokerRole`
 /// there.

@@ -1,6 +1,6 @@
 //! The state of a slave's connection to its master, for probes, metrics and requests.
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 /// The state of the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
-use parking_lot::Mutex;
 use remoting::Connection;
+use runtime::sync::Mutex;
 use store::MessageArrival;
 use tokio::sync::Notify;
 

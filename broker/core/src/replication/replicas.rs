@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use config::broker::BrokerConfig;
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use store::Clock;
 
 /// The conditions for an acknowledgement by a synchronous master.

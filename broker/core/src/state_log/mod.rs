@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use runtime::sync::{Mutex, RwLock};
 use store::{Clock, MessageStore};
 
 use self::interrupted::DeliveryIntent;

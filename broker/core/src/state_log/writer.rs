@@ -420,7 +420,6 @@ impl StateLog {
 
     /// Waits a moment if the log is busy, so that a large snapshot need not begin again. A Raft log
     /// may stay busy for as long as it has no majority.
-    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     fn write_record(&self, kind: StateRecordKind, body: &[u8]) -> Result<AppendResult, PutError> {
         let mut retries = if self.store.is_raft_log() {
             0
@@ -435,7 +434,7 @@ impl StateLog {
             }
             retries -= 1;
             self.store.request_flush();
-            std::thread::sleep(BUSY_PAUSE);
+            runtime::thread::sleep(BUSY_PAUSE);
         }
     }
 

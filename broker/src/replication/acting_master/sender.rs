@@ -8,14 +8,14 @@ use broker_core::BrokerState;
 use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
 use broker_core::metadata::topic::perm;
 use futures::future::join_all;
-use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
 use protocol::constants::MASTER_ID;
 use protocol::header::SendMessageRequestHeaderV2;
 use protocol::message::{property, sys_flag};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
-use tokio::runtime::Handle;
+use runtime::sync::Mutex;
+use runtime::task::Handle;
 use tokio::time::Instant;
 
 /// Limit for one attempt to send a message (upstream `EscapeBridge.SEND_TIMEOUT`).

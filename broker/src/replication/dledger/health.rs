@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use runtime::sync::{Condvar, Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Notes when the group's thread last finished a loop, so that other threads can see whether it

@@ -18,8 +18,7 @@
 //! before the old entry holds up retention for long.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak, mpsc};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_core::access::users::User;
@@ -30,8 +29,10 @@ use broker_core::metadata::committer::{
 use broker_core::{BrokerState, config_file};
 use broker_raft::entry::RaftEntryKind;
 use broker_raft::member::stall_timeout;
-use parking_lot::{Condvar, Mutex};
 use protocol::body::TopicConfig;
+use runtime::sync::mpsc;
+use runtime::sync::{Condvar, Mutex};
+use runtime::thread::JoinHandle;
 use store::{FRAME_HEADER, MessageStore, PutError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -123,8 +124,8 @@ pub struct ReplicatedMetadata {
 enum MetadataThreadsState {
     Not(mpsc::Receiver<MetadataApplyJob>),
     Run {
-        applier: JoinHandle<()>,
-        checkpointer: JoinHandle<()>,
+        applier: JoinHandle,
+        checkpointer: JoinHandle,
         /// Dropping this sender ends the thread.
         stop: mpsc::Sender<()>,
     },
@@ -482,7 +483,7 @@ impl ReplicatedMetadata {
         name: &str,
         wake: Arc<dyn Fn() + Send + Sync>,
         work: impl FnOnce() -> Result<(), String> + Send + 'static,
-    ) -> std::io::Result<JoinHandle<()>> {
+    ) -> std::io::Result<JoinHandle> {
         let tables = Arc::clone(self);
         let guarded = move || {
             let work = std::panic::AssertUnwindSafe(work);
@@ -493,8 +494,7 @@ impl ReplicatedMetadata {
             };
             tables.fail(reason, &*wake);
         };
-        let thread = std::thread::Builder::new().name(name.to_owned());
-        thread.spawn(guarded)
+        runtime::thread::spawn(name, guarded)
     }
 
     /// Saves for the last time and ends the threads. Blocks.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use broker_core::node::settings::name_of;
 use broker_raft::entry::MAX_MEMBERS;
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use super::transport::RaftPeerIdentity;
 

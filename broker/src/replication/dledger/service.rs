@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -27,8 +27,9 @@ use broker_raft::member::{
     LeaderIneligibility, RaftCommitWatermark, RaftMember, RaftMemberError, RaftOutput,
     RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
 };
-use parking_lot::{Condvar, Mutex};
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
+use runtime::sync::mpsc;
+use runtime::sync::{Condvar, Mutex};
 use store::MessageStore;
 use tokio::time::Instant;
 
@@ -56,7 +57,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// have registered itself as master, and a 4.x name server accepts that.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 
-type RaftDriverReplySender<T> = mpsc::SyncSender<T>;
+type RaftDriverReplySender<T> = mpsc::Sender<T>;
 
 enum RaftDriverEvent {
     Message(InboundRaftMessage),
@@ -167,7 +168,7 @@ pub struct DLedgerHandle {
     peers: Arc<RaftPeerIdentities>,
     store: Arc<MessageStore>,
     tables: Arc<ReplicatedMetadata>,
-    threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
+    threads: Mutex<Vec<runtime::thread::JoinHandle>>,
 }
 
 /// What is read before the store is opened.
@@ -181,7 +182,7 @@ pub struct DLedgerBootstrap {
     pub tables: Option<metadata::MetadataCheckpoint>,
     /// The log was restored from a backup, and no member has begun with it yet.
     pub restored: bool,
-    listener: std::net::TcpListener,
+    listener: runtime::net::BoundListener,
 }
 
 /// Reads the state file and binds the port, before the store is opened.
@@ -252,8 +253,7 @@ impl DLedgerHandle {
                 .is_some_and(|s| s.may_have_lost(store.last_shutdown(), store.written())),
             tables: tables.applied(),
             now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
-            seed: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0)
-                ^ u64::from(std::process::id()) << 32,
+            seed: fastrand::u64(..),
         };
         let saved = prepared.saved.map(|saved| saved.hard);
         let begun = prepared
@@ -316,34 +316,30 @@ impl DLedgerHandle {
             changed: true,
         };
         let driver_failure = Arc::clone(&failure);
-        let thread = std::thread::Builder::new()
-            .name("dledger".to_owned())
-            .spawn(move || {
-                let run = std::panic::AssertUnwindSafe(|| driver.run());
-                let reason = match std::panic::catch_unwind(run) {
-                    Ok(Ok(())) => None,
-                    Ok(Err(error)) => Some(store::error_chain(&error)),
-                    Err(_) => Some("the group's thread panicked; see the log".to_owned()),
-                };
-                if let Some(reason) = reason {
-                    tracing::error!(reason, "this member of the dledger group stopped");
-                    *driver_failure.lock() = Some(reason);
-                    driver.resign();
-                }
-                driver.inbox.close();
-                driver.transport.stop();
-                driver.watchdog.end();
-            })?;
+        let thread = runtime::thread::spawn("dledger", move || {
+            let run = std::panic::AssertUnwindSafe(|| driver.run());
+            let reason = match std::panic::catch_unwind(run) {
+                Ok(Ok(())) => None,
+                Ok(Err(error)) => Some(store::error_chain(&error)),
+                Err(_) => Some("the group's thread panicked; see the log".to_owned()),
+            };
+            if let Some(reason) = reason {
+                tracing::error!(reason, "this member of the dledger group stopped");
+                *driver_failure.lock() = Some(reason);
+                driver.resign();
+            }
+            driver.inbox.close();
+            driver.transport.stop();
+            driver.watchdog.end();
+        })?;
         let (watched, of) = (Arc::clone(&watchdog), Arc::downgrade(broker));
-        let watch = std::thread::Builder::new()
-            .name("dledger-watch".to_owned())
-            .spawn(move || {
-                while !watched.ended_within(WATCH_INTERVAL)
-                    && let Some(broker) = of.upgrade()
-                {
-                    watch(&watched, &broker);
-                }
-            })?;
+        let watch = runtime::thread::spawn("dledger-watch", move || {
+            while !watched.ended_within(WATCH_INTERVAL)
+                && let Some(broker) = of.upgrade()
+            {
+                watch(&watched, &broker);
+            }
+        })?;
         Ok(Self {
             config,
             inbox,
@@ -358,7 +354,7 @@ impl DLedgerHandle {
     }
 
     fn ask<T>(&self, event: impl FnOnce(RaftDriverReplySender<T>) -> RaftDriverEvent) -> Option<T> {
-        let (response, answered) = mpsc::sync_channel(1);
+        let (response, answered) = mpsc::channel();
         self.inbox.push(event(response));
         answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
     }
@@ -478,7 +474,6 @@ impl DLedgerHandle {
     /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
     /// transfers the leadership so that the others need no election. Blocks until that is done or
     /// `limit` has passed.
-    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     pub fn retire(&self, limit: Duration) {
         self.inbox.push(RaftDriverEvent::Retire);
         let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
@@ -492,7 +487,7 @@ impl DLedgerHandle {
                 tracing::warn!("the leadership could not be transferred");
                 return;
             }
-            std::thread::sleep(Duration::from_millis(TICK_MS));
+            runtime::thread::sleep(Duration::from_millis(TICK_MS));
         }
     }
 

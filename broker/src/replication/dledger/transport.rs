@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_raft::message::{MAX_ENCODED, MAX_FRAMES, RaftPeerMessage};
-use parking_lot::Mutex;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
 use remoting::{HostResolver, LogThrottle, TlsContext};
-use socket2::{SockRef, TcpKeepalive};
+use runtime::net::{TcpListener, TcpStream};
+use runtime::sync::Mutex;
+use socket2::TcpKeepalive;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -158,7 +158,7 @@ struct OutboundRaftPeer {
 
 /// The connections between this member and the others.
 pub struct RaftPeerTransport {
-    handle: tokio::runtime::Handle,
+    handle: runtime::task::Handle,
     identity: RaftPeerIdentity,
     resolver: HostResolver,
     tls: Arc<TlsContext>,
@@ -166,26 +166,23 @@ pub struct RaftPeerTransport {
     peers: Mutex<BTreeMap<u64, OutboundRaftPeer>>,
     callers: Arc<Mutex<InboundRaftConnections>>,
     stop: CancellationToken,
-    thread: Mutex<Option<std::thread::JoinHandle<()>>>,
+    thread: Mutex<Option<runtime::thread::JoinHandle>>,
 }
 
 impl RaftPeerTransport {
     /// Starts to listen.
     pub fn start(
         identity: RaftPeerIdentity,
-        listener: std::net::TcpListener,
+        listener: runtime::net::BoundListener,
         receiver: Arc<dyn RaftTransportHandler>,
         tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let runtime = runtime::task::current_thread_runtime()?;
         let handle = runtime.handle().clone();
         let stop = CancellationToken::new();
-        listener.set_nonblocking(true)?;
         let listener = {
             let _inside = runtime.enter();
-            TcpListener::from_std(listener)?
+            listener.register()?
         };
         let callers = Arc::<Mutex<InboundRaftConnections>>::default();
         let acceptor = Arc::new(RaftConnectionAcceptor {
@@ -197,14 +194,12 @@ impl RaftPeerTransport {
         });
         let accepting = accept(listener, acceptor, stop.clone());
         let handler = Arc::clone(&receiver);
-        let thread = std::thread::Builder::new()
-            .name("dledger-peers".to_owned())
-            .spawn(move || {
-                let run = AssertUnwindSafe(|| runtime.block_on(accepting));
-                if catch_unwind(run).is_err() {
-                    handler.on_failure();
-                }
-            })?;
+        let thread = runtime::thread::spawn("dledger-peers", move || {
+            let run = AssertUnwindSafe(|| runtime.block_on(accepting));
+            if catch_unwind(run).is_err() {
+                handler.on_failure();
+            }
+        })?;
         Ok(Self {
             handle,
             identity,
@@ -382,7 +377,9 @@ async fn connect(
 /// member may have another address by then.
 fn enable_keepalive(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
-    let socket = SockRef::from(stream);
+    let Some(socket) = stream.options() else {
+        return;
+    };
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_IDLE)
         .with_interval(KEEPALIVE_INTERVAL)
@@ -598,7 +595,7 @@ async fn accept(
         };
         let caller = acceptor.callers.lock().came(&stop);
         let (acceptor, handler) = (Arc::clone(&acceptor), Arc::clone(&acceptor.receiver));
-        let task = tokio::spawn(async move {
+        let task = runtime::task::spawn(async move {
             let ended = tokio::select! {
                 () = caller.stop.cancelled() => Ok(()),
                 ended = listen(stream, &acceptor, caller.number) => ended,
@@ -615,7 +612,7 @@ async fn accept(
                 acceptor.receiver.on_peer_lost(id);
             }
         });
-        tokio::spawn(report_panic(task, handler));
+        runtime::task::spawn(report_panic(task, handler));
     }
 }
 
@@ -755,7 +752,7 @@ async fn messages(
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
-    use std::net::{Shutdown, TcpListener as StdListener, TcpStream as StdStream};
+    use std::net::{Shutdown, TcpStream as StdStream};
     use std::sync::mpsc;
 
     use broker_raft::entry::{RaftEntryDescriptor, RaftEntryKind};
@@ -835,7 +832,7 @@ mod tests {
     }
 
     fn member(id: u64, never_done_with: Option<u64>, refused: Option<u64>) -> TestPeer {
-        let listener = StdListener::bind("127.0.0.1:0").unwrap();
+        let listener = runtime::net::BoundListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let port = listener.local_addr().unwrap().to_string();
         let (sender, events) = mpsc::channel();
         let handler = Arc::new(RecordingHandler {
@@ -1145,9 +1142,11 @@ mod tests {
             .enable_all()
             .build()
             .unwrap();
-        let stream = runtime.block_on(TcpStream::connect(&one.port)).unwrap();
+        let stream = runtime
+            .block_on(TcpStream::connect(one.port.parse().unwrap()))
+            .unwrap();
         enable_keepalive(&stream);
-        let socket = SockRef::from(&stream);
+        let socket = stream.options().unwrap();
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
         #[cfg(target_os = "linux")]

@@ -320,7 +320,7 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
         let for_brokers = node.broker.replicas.address_for_brokers(&address);
         let address = for_brokers.unwrap_or(address);
         let client = node.client.clone();
-        asked.spawn(async move {
+        runtime::task::spawn_in(&mut asked, async move {
             let response = peer::fetch_peer_info(&client, &address).await;
             (address, response)
         });

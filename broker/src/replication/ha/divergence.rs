@@ -174,7 +174,7 @@ async fn is_zero(store: &Arc<MessageStore>, from: u64, to: u64) -> Result<bool, 
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work)
+    runtime::task::spawn_blocking(work)
         .await
         .map_err(|error| error.to_string())
 }

@@ -150,7 +150,7 @@ impl AssignmentTask<'_> {
         let broker = &self.node.broker;
         let preparing = Arc::clone(broker);
         // A panic ends the heartbeats, too, so that another member is elected.
-        let prepared = tokio::task::spawn_blocking(move || Leadership::of(&preparing).prepare())
+        let prepared = runtime::task::spawn_blocking(move || Leadership::of(&preparing).prepare())
             .await
             .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         let member = self.failover.member();

@@ -19,8 +19,8 @@ use controller::in_sync::{InSyncTracker, SlaveConnectionId};
 use memory::ConnectionTaskSet;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
+use runtime::net::{TcpListener, TcpStream};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use super::failover::Failover;
@@ -450,7 +450,7 @@ impl<'a> HaConnection<'a> {
         if self.next < self.node.broker.store.oldest_in_memory() {
             let (store, next) = (Arc::clone(&self.node.broker.store), self.next);
             let mut out = std::mem::take(&mut self.out);
-            let read = tokio::task::spawn_blocking(move || {
+            let read = runtime::task::spawn_blocking(move || {
                 let end = chunks(&store, next, batch, WRITE_FROM_DISK, &mut out);
                 (out, end)
             });

@@ -79,21 +79,17 @@ const MAX_OWN_COMMITS: usize = 500;
 pub(crate) fn start(
     broker: &Arc<BrokerState>,
     stop: CancellationToken,
-) -> std::io::Result<std::thread::JoinHandle<()>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+) -> std::io::Result<runtime::thread::JoinHandle> {
+    let runtime = runtime::task::current_thread_runtime()?;
     let broker = Arc::clone(broker);
-    std::thread::Builder::new()
-        .name("slave-metadata".to_owned())
-        .spawn(move || {
-            runtime.block_on(async move {
-                tokio::select! {
-                    () = stop.cancelled() => {}
-                    () = SlaveSynchronizer::new(broker).run() => {}
-                }
-            });
-        })
+    runtime::thread::spawn("slave-metadata", move || {
+        runtime.block_on(async move {
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = SlaveSynchronizer::new(broker).run() => {}
+            }
+        });
+    })
 }
 
 struct SlaveSynchronizer {
@@ -540,7 +536,7 @@ async fn fetch_progress(
     let mut asked = JoinSet::new();
     for slave in slaves {
         let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
-        asked.spawn(async move {
+        runtime::task::spawn_in(&mut asked, async move {
             let both = async {
                 let offsets = offsets_of(&client, &slave).await;
                 let info = peer::fetch_peer_info(&client, &slave).await.ok().flatten();
@@ -736,7 +732,7 @@ pub(super) async fn recover_metadata(
         .offsets
         .persist(&broker.metadata.config_writer);
     let saving = Arc::clone(broker);
-    let saved = tokio::task::spawn_blocking(move || saving.metadata.config_writer.flush()).await;
+    let saved = runtime::task::spawn_blocking(move || saving.metadata.config_writer.flush()).await;
     match saved {
         Ok(true) => Ok(()),
         _ => Err("its tables could not be saved".to_owned()),

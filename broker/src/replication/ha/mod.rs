@@ -45,10 +45,9 @@ use broker_core::node::settings::BrokerSettings;
 use broker_core::replication::replicas;
 use broker_core::replication::replicas::InSyncPolicy;
 use config::broker::BrokerConfig;
-use parking_lot::Mutex;
 use remoting::{HostResolver, RemotingClient};
+use runtime::sync::Mutex;
 use store::MessageStore;
-use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -73,7 +72,7 @@ pub struct HaService {
     /// Set in controller mode.
     failover: Option<Failover>,
     stop: CancellationToken,
-    thread: Mutex<Option<std::thread::JoinHandle<()>>>,
+    thread: Mutex<Option<runtime::thread::JoinHandle>>,
 }
 
 /// Wakes replication when the log has grown, if a task waits for that.
@@ -222,7 +221,7 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> Repli
 
 /// The replication port. It is bound before the store is opened.
 pub(crate) struct HaListener {
-    listener: Option<std::net::TcpListener>,
+    listener: Option<runtime::net::BoundListener>,
     port: u16,
 }
 
@@ -283,9 +282,7 @@ pub(crate) fn start(
     let Some(listener) = listener.listener else {
         return Ok(());
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = runtime::task::current_thread_runtime()?;
     let node = HaContext {
         broker: Arc::clone(broker),
         ha: Arc::clone(ha),
@@ -295,7 +292,7 @@ pub(crate) fn start(
     };
     let listener = {
         let _inside = runtime.enter();
-        TcpListener::from_std(listener)?
+        listener.register()?
     };
     let run = async move {
         let stop = node.ha.stop.clone();
@@ -317,13 +314,11 @@ pub(crate) fn start(
             () = parts => {}
         }
     };
-    let thread = std::thread::Builder::new()
-        .name("replication".to_owned())
-        .spawn(move || {
-            runtime.block_on(run);
-            // A read from a slow disk may still be running; the shutdown does not wait for it.
-            runtime.shutdown_background();
-        })?;
+    let thread = runtime::thread::spawn("replication", move || {
+        runtime.block_on(run);
+        // A read from a slow disk may still be running; the shutdown does not wait for it.
+        runtime.shutdown_background();
+    })?;
     *ha.thread.lock() = Some(thread);
     Ok(())
 }

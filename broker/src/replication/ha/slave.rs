@@ -9,9 +9,9 @@ use std::time::Duration;
 use broker_core::node::role::{ReplicaRole, ReplicaRoleState};
 use remoting::LogThrottle;
 use remoting::tls::MaybeTlsStream;
+use runtime::net::TcpStream;
 use store::{MessageStore, PutError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::divergence::{self, CommitLogComparison, RemoteCommitLog, blocking};

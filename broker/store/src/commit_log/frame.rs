@@ -24,7 +24,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use crate::commit_log::record::{i32_at, i64_at};
 use crate::commit_log::segment::{CommitLogSegments, file_name};

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::record::blank;
 use crate::error::StoreError;

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use self::entry::{
     JournalChange, JournalEntry, LightQueueHead, LinkedUnit, LogOrder, MAX_ENTRY, best_link, levels,

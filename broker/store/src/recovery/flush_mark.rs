@@ -23,7 +23,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at};

@@ -3,7 +3,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use parking_lot::{Condvar, Mutex};
+use runtime::sync::{Condvar, Mutex};
 
 use crate::commit_log::segment::CommitLogSegments;
 use crate::consume_queue::CqUnit;

@@ -14,19 +14,18 @@ impl MessageStore {
     /// # Errors
     ///
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
-    #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // The remaining bytes must be in the files, because the ring will be emptied.
-        let until = Instant::now() + TRUNCATION_TIMEOUT;
+        let until = runtime::time::now() + TRUNCATION_TIMEOUT;
         while self.written() < position.min(self.appended()) && self.poisoned().is_none() {
             self.drive();
-            if Instant::now() >= until {
+            if runtime::time::now() >= until {
                 return Err(StoreError::Invalid(format!(
                     "cannot truncate to {position}: the log is written up to {} only",
                     self.written()
                 )));
             }
-            std::thread::yield_now();
+            runtime::thread::yield_now();
         }
         self.flush_all_written();
         let _flushing = self.flushing.lock();

@@ -185,8 +185,7 @@ impl MessageStore {
             }
             if deleted > 0 {
                 // Pause, because deleting a large file keeps the file system busy.
-                #[expect(clippy::disallowed_methods, reason = "blocks its thread")]
-                std::thread::sleep(self.config.delete_commit_log_files_interval);
+                runtime::thread::sleep(self.config.delete_commit_log_files_interval);
             }
             // Queues that lost their entries in a power cut would begin anew below what consumers
             // have read: so they are on disk first. A disk that is too full for that is no reason

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use store::{
     Disk, JavaDLedgerPaths, JavaDLedgerStore, MessageStore, RaftLogConfig, RealDisk, StoreConfig,
     StoreError,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use runtime::sync::Mutex;
 use store::{Disk, FlushDiskType, LastShutdown, MessageStore, RealDisk, StoreConfig};
 
 use crate::common::*;

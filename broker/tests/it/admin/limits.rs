@@ -390,7 +390,7 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     }
     // All threads that read from disk hang.
     let (release, held) = std::sync::mpsc::channel::<()>();
-    let held = Arc::new(parking_lot::Mutex::new(held));
+    let held = Arc::new(runtime::sync::Mutex::new(held));
     let hanging = Arc::new(AtomicUsize::new(0));
     let taken = {
         let (held, hanging) = (held.clone(), hanging.clone());

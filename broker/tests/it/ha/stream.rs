@@ -482,7 +482,7 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     };
     let (busy, stop) = (Arc::new(BusyMaster::default()), CancellationToken::new());
     let serving = server::serve(
-        main,
+        main.into(),
         ServerConfig::default(),
         Arc::clone(&busy),
         stop.clone(),

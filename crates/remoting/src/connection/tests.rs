@@ -534,7 +534,7 @@ async fn server(config: ServerConfig, address: &str) -> TestServer {
     let service = Arc::new(EchoService::default());
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(crate::serve(
-        listener,
+        listener.into(),
         config,
         Arc::clone(&service),
         shutdown.clone(),
@@ -655,7 +655,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
     let shared = Arc::new(SharedConnectionState::default());
     let config = ServerConfig::default();
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
-    let socket = SplitSocket::new(stream, &connection);
+    let socket = SplitSocket::new(stream.into(), &connection);
     let task = tokio::spawn({
         let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
         async move { run(&connection, socket, &config, &*service).await }

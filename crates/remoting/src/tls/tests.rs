@@ -81,7 +81,7 @@ async fn serve(tls: &Arc<TlsContext>) -> (String, CancellationToken) {
     };
     let stop = CancellationToken::new();
     tokio::spawn(crate::serve(
-        listener,
+        listener.into(),
         config,
         Arc::new(TlsEchoService),
         stop.clone(),
@@ -245,27 +245,27 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
         (TlsContext::disabled(), false),
     ] {
         let connect = async {
-            let stream = TcpStream::connect(&address).await.unwrap();
+            let stream = TcpStream::connect(address.parse().unwrap()).await.unwrap();
             let mut stream = side.connect(&address, stream).await.ok()?;
             stream.write_all(b"x").await.ok()?;
             Some(stream)
         };
         let accept = async {
             let (stream, _) = listener.accept().await.unwrap();
-            tls.accept_peer_or_log(stream).await.is_ok()
+            tls.accept_peer_or_log(stream.into()).await.is_ok()
         };
         let (_connection, accepted) = tokio::join!(connect, accept);
         assert_eq!(accepted, welcome);
 
         // A port for clients knows who is a server.
         let connect = async {
-            let stream = TcpStream::connect(&address).await.unwrap();
+            let stream = TcpStream::connect(address.parse().unwrap()).await.unwrap();
             let mut stream = side.connect(&address, stream).await.unwrap();
             stream.write_all(b"x").await.unwrap();
             stream
         };
         let accept = async {
-            tls.accept_or_log(listener.accept().await.unwrap().0)
+            tls.accept_or_log(listener.accept().await.unwrap().0.into())
                 .await
                 .unwrap()
         };
@@ -396,7 +396,7 @@ fn files_that_cannot_be_used_are_refused_with_a_remedy() {
 async fn a_broken_handshake_ends_its_connection() {
     let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, _stop) = serve(&tls).await;
-    let mut stream = TcpStream::connect(&address).await.unwrap();
+    let mut stream = TcpStream::connect(address.parse().unwrap()).await.unwrap();
     // A record of TLS with an unknown message in it.
     stream
         .write_all(&[HANDSHAKE, 3, 1, 0, 4, 99, 0, 0, 0])

@@ -32,7 +32,7 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::{map_request_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use tokio::net::TcpListener;
+use remoting::listen::TcpListener;
 use tower_service::Service as _;
 
 pub use self::proxy::{AuthProxy, HeaderName, IpNet, network};

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
 use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
+use runtime::sync::{Mutex, RwLock};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
 use self::light::{

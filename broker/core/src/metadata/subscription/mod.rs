@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
 use protocol::body::{DataVersion, SubscriptionGroupConfig, SubscriptionGroupWrapper};
+use runtime::sync::RwLock;
 use store::Clock;
 
 use crate::config_file;

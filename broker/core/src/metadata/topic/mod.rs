@@ -16,7 +16,6 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use config::broker::{BrokerConfig, MAX_QUEUES_PER_TOPIC};
-use parking_lot::{Mutex, RwLock};
 use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
 use protocol::constants::{
     AUTO_CREATE_TOPIC_KEY_TOPIC, DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX,
@@ -24,6 +23,7 @@ use protocol::constants::{
 use protocol::lite;
 use protocol::placement::{OrderQueues, is_placed};
 use protocol::quota::Quota;
+use runtime::sync::{Mutex, RwLock};
 use store::{Clock, ConsumeQueue, MessageStore};
 
 use self::placement::{PlacementRounds, TopicPlacement};

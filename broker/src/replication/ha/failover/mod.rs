@@ -20,9 +20,9 @@ use broker_core::replication::election::{ElectionState, is_synchronous, required
 use controller::HEARTBEAT_INTERVAL;
 use controller::in_sync::{InSyncTracker, ReplicationMarks};
 use controller::member::{Assignment, GroupMember};
-use parking_lot::{Mutex, MutexGuard};
 use protocol::controller::{MemberActivity, MemberAddresses, MemberReport};
 use remoting::{LogThrottle, RemotingClient};
+use runtime::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 

@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, RwLock};
+use runtime::sync::{Mutex, RwLock};
 
 use super::entry::{JournalEntry, MAX_ENTRY};
 use crate::commit_log::segment::{file_name, numbered_files};

@@ -1,0 +1,29 @@
+//! Tasks, threads, locks, sockets and clocks of the servers.
+//!
+//! These are tokio's, parking_lot's and those of the standard library. With the feature
+//! `simulation`, the same calls also work in a process on a host of `turmoil`, where a whole cluster
+//! runs on one thread and on simulated time (`docs/adr/0016-simulated-threads.md`).
+
+#[cfg(feature = "tokio")]
+pub mod net;
+#[cfg(feature = "simulation")]
+pub mod simulation;
+#[cfg(feature = "tokio")]
+pub mod task;
+pub mod thread;
+pub mod time;
+
+/// Locks and channels that block their thread.
+pub mod sync {
+    #[cfg(not(feature = "simulation"))]
+    pub use std::sync::mpsc;
+
+    pub use parking_lot::MutexGuard;
+    #[cfg(not(feature = "simulation"))]
+    pub use parking_lot::{Condvar, Mutex, ReentrantMutex, RwLock};
+
+    #[cfg(feature = "simulation")]
+    pub use crate::simulation::mpsc;
+    #[cfg(feature = "simulation")]
+    pub use crate::simulation::sync::{Condvar, Mutex, ReentrantMutex, RwLock};
+}

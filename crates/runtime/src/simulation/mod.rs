@@ -1,0 +1,78 @@
+//! Processes on hosts of `turmoil`.
+//!
+//! `turmoil` simulates time and the network, but no threads. Here each thread and each task of a
+//! [`Process`] is a coroutine with its own stack. Where a thread would block, its coroutine is
+//! suspended, and the others go on. Random choices come from the thread's `fastrand` generator.
+
+pub(crate) mod handle;
+pub mod mpsc;
+pub(crate) mod net;
+mod process;
+pub(crate) mod scheduler;
+pub(crate) mod sync;
+
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use tokio::task::JoinHandle;
+
+use self::process::ProcessState;
+use self::scheduler::Executor;
+
+/// A machine that runs processes. It is never crashed in `turmoil`'s sense, so its clock goes on,
+/// and it refuses connections to ports on which nobody listens.
+#[derive(Clone, Debug)]
+pub struct Host(tokio::runtime::Handle);
+
+impl Host {
+    /// Adds a host with this address to the simulation.
+    pub fn new(sim: &mut turmoil::Sim<'_>, address: IpAddr) -> Self {
+        let runtime = Arc::new(OnceLock::new());
+        let shared = Arc::clone(&runtime);
+        sim.host(address, move || {
+            shared.get_or_init(tokio::runtime::Handle::current);
+            std::future::pending()
+        });
+        Self(runtime.wait().clone())
+    }
+
+    /// Starts a process that has no tasks yet.
+    pub fn start_process(&self) -> Process {
+        Process(Executor::new(Arc::new(ProcessState::new(self.0.clone()))))
+    }
+}
+
+/// The tasks, threads and sockets of one program.
+#[derive(Clone, Debug)]
+pub struct Process(Arc<Executor>);
+
+impl Process {
+    /// Starts a task in this process. It runs in the next steps of the simulation.
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.0.spawn(Box::pin(task))
+    }
+
+    /// `SIGSTOP`: nothing of the process runs, while its host still accepts connections and data.
+    pub fn pause(&self) {
+        self.0.process.pause();
+    }
+
+    /// `SIGCONT`.
+    pub fn resume(&self) {
+        self.0.process.resume();
+    }
+
+    /// A firewall ends the connections to exactly these hosts, and refuses new ones to them.
+    pub fn reject(&self, peers: Vec<IpAddr>) {
+        self.0.process.reject(peers);
+    }
+
+    /// `SIGKILL`: the host closes the sockets, and no destructor runs. Memory and open files are
+    /// leaked, also those with a lock.
+    pub fn kill(&self) {
+        self.0.process.kill();
+    }
+}

@@ -1,0 +1,153 @@
+//! The sockets of `turmoil` as descriptors of a process. Handshakes are tasks of the host, so they
+//! go on while the process is paused.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use turmoil::net::{TcpListener, TcpStream};
+
+use super::process::{Descriptor, ProcessState};
+use super::scheduler::{block_on, current_process};
+
+#[derive(Debug)]
+struct HandshakeTask(AbortHandle);
+
+impl Descriptor for HandshakeTask {
+    fn close(&self) {
+        self.0.abort();
+    }
+}
+
+impl Drop for HandshakeTask {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SimulatedListener {
+    address: SocketAddr,
+    backlog: Mutex<mpsc::UnboundedReceiver<(SimulatedStream, SocketAddr)>>,
+    _handshakes: Arc<HandshakeTask>,
+}
+
+impl SimulatedListener {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
+        if address.is_ipv6() {
+            return Err(ErrorKind::Unsupported.into());
+        }
+        let listener = block_on(TcpListener::bind(address))?;
+        let (address, process) = (listener.local_addr()?, current_process());
+        let (accepted, backlog) = mpsc::unbounded_channel();
+        let handshakes = tokio::spawn(async move {
+            while let Ok((stream, peer)) = listener.accept().await {
+                let _ = accepted.send((SimulatedStream::open(&process, stream), peer));
+            }
+        });
+        Ok(Self {
+            address,
+            backlog: Mutex::new(backlog),
+            _handshakes: current_process().open(HandshakeTask(handshakes.abort_handle())),
+        })
+    }
+
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+
+    pub(crate) async fn accept(&self) -> io::Result<(SimulatedStream, SocketAddr)> {
+        let accepted = poll_fn(|cx| self.backlog.lock().poll_recv(cx)).await;
+        accepted.ok_or_else(|| ErrorKind::NotConnected.into())
+    }
+}
+
+impl Descriptor for Mutex<Option<TcpStream>> {
+    fn close(&self) {
+        *self.lock() = None;
+    }
+
+    fn disconnect(&self, peer: IpAddr) {
+        if let Some(stream) = &mut *self.lock()
+            && stream.peer_addr().is_ok_and(|address| address.ip() == peer)
+        {
+            let _ = Pin::new(stream).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+        }
+    }
+}
+
+/// The connection is closed when the last clone is dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct SimulatedStream(Arc<Mutex<Option<TcpStream>>>);
+
+impl SimulatedStream {
+    fn open(process: &ProcessState, stream: TcpStream) -> Self {
+        Self(process.open(Mutex::new(Some(stream))))
+    }
+
+    pub(crate) async fn connect(target: SocketAddr) -> io::Result<Self> {
+        let process = current_process();
+        if process.rejected_peers.lock().contains(&target.ip()) {
+            return Err(ErrorKind::ConnectionRefused.into());
+        }
+        let handshake =
+            tokio::spawn(
+                async move { Ok(Self::open(&process, TcpStream::connect(target).await?)) },
+            );
+        let _handshake = current_process().open(HandshakeTask(handshake.abort_handle()));
+        handshake.await?
+    }
+
+    fn socket(&self) -> io::Result<MappedMutexGuard<'_, TcpStream>> {
+        MutexGuard::try_map(self.0.lock(), Option::as_mut)
+            .map_err(|_| ErrorKind::NotConnected.into())
+    }
+
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket()?.local_addr()
+    }
+
+    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.socket()?.peer_addr()
+    }
+
+    pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        poll_fn(|cx| self.socket()?.poll_peek(cx, &mut ReadBuf::new(buffer))).await
+    }
+
+    pub(crate) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
+        self.socket()?.try_write(bytes)
+    }
+
+    pub(crate) fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.socket()?).poll_read(cx, buffer)
+    }
+
+    pub(crate) fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.socket()?).poll_write(cx, bytes)
+    }
+
+    pub(crate) fn poll_write_vectored(
+        &self,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let parts: Vec<&[u8]> = parts.iter().map(|part| &**part).collect();
+        self.poll_write(cx, &parts.concat())
+    }
+
+    pub(crate) fn poll_shutdown(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.socket()?).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,102 @@
+//! What a kernel knows about a process.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+use parking_lot::Mutex;
+
+/// A socket that is closed when its process is killed.
+pub(crate) trait Descriptor: Send + Sync {
+    fn close(&self);
+
+    /// Ends the connection, if this is one to `peer`.
+    fn disconnect(&self, _peer: IpAddr) {}
+}
+
+#[derive(Debug)]
+enum RunState {
+    Running,
+    /// With the tasks that were woken meanwhile.
+    Paused(Vec<Waker>),
+    Killed,
+}
+
+#[derive(Debug)]
+pub(crate) struct ProcessState {
+    pub(super) host: tokio::runtime::Handle,
+    /// Tasks that wait for a lock. They try again whenever another task has run.
+    pub(super) lock_waiters: Mutex<Vec<Waker>>,
+    pub(super) rejected_peers: Mutex<Vec<IpAddr>>,
+    state: Mutex<RunState>,
+    descriptors: Mutex<Vec<Weak<dyn Descriptor>>>,
+}
+
+impl ProcessState {
+    pub(super) fn new(host: tokio::runtime::Handle) -> Self {
+        Self {
+            host,
+            lock_waiters: Mutex::default(),
+            rejected_peers: Mutex::default(),
+            state: Mutex::new(RunState::Running),
+            descriptors: Mutex::default(),
+        }
+    }
+
+    /// Whether a task may run now. If not, it is woken when it may.
+    pub(super) fn admit(&self, task: &Waker) -> bool {
+        match &mut *self.state.lock() {
+            RunState::Running => return true,
+            RunState::Paused(woken) => woken.push(task.clone()),
+            RunState::Killed => {}
+        }
+        false
+    }
+
+    pub(super) fn open<D: Descriptor + 'static>(&self, descriptor: D) -> Arc<D> {
+        let descriptor = Arc::new(descriptor);
+        let mut descriptors = self.descriptors.lock();
+        descriptors.retain(|open| open.strong_count() > 0);
+        descriptors.push(Arc::downgrade(&descriptor) as _);
+        descriptor
+    }
+
+    pub(super) fn pause(&self) {
+        let mut state = self.state.lock();
+        if matches!(*state, RunState::Running) {
+            *state = RunState::Paused(Vec::new());
+        }
+    }
+
+    pub(super) fn resume(&self) {
+        let mut state = self.state.lock();
+        if let RunState::Paused(woken) = &mut *state {
+            fastrand::shuffle(woken);
+            woken.drain(..).for_each(Waker::wake);
+            *state = RunState::Running;
+        }
+    }
+
+    pub(super) fn kill(self: &Arc<Self>) {
+        *self.state.lock() = RunState::Killed;
+        self.for_each_descriptor(|descriptor| descriptor.close());
+    }
+
+    pub(super) fn reject(self: &Arc<Self>, peers: Vec<IpAddr>) {
+        for &peer in &peers {
+            self.for_each_descriptor(move |descriptor| descriptor.disconnect(peer));
+        }
+        *self.rejected_peers.lock() = peers;
+    }
+
+    /// A socket can be used only during a step of its host, so this takes effect in the next one.
+    fn for_each_descriptor(self: &Arc<Self>, apply: impl Fn(&dyn Descriptor) + Send + 'static) {
+        let process = Arc::clone(self);
+        self.host.spawn(async move {
+            let descriptors = process.descriptors.lock().clone();
+            for descriptor in descriptors.iter().filter_map(Weak::upgrade) {
+                apply(&*descriptor);
+            }
+        });
+    }
+}

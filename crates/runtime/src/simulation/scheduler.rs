@@ -1,0 +1,307 @@
+//! Runs tasks and threads as coroutines, each of which is a task of its host's runtime.
+
+use std::cell::{Cell, RefCell};
+use std::mem::ManuallyDrop;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::thread::ThreadId;
+use std::time::{Duration, Instant};
+
+use corosensei::stack::DefaultStack;
+use corosensei::{Coroutine, CoroutineResult, Yielder};
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, JoinHandle};
+
+use super::process::ProcessState;
+
+/// As for threads of the standard library and of tokio.
+const STACK_BYTES: usize = 2 << 20;
+/// Simulated time stands still while anything can run, so every wait lasts at least this long.
+const MIN_WAIT: Duration = Duration::from_millis(1);
+/// One of this many woken tasks lets the others run first.
+const REORDER_ODDS: u8 = 8;
+
+pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Rc<TaskContext>>> = const { RefCell::new(None) };
+    static FREE_STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Whether the caller runs in a simulated process.
+pub(crate) fn is_simulated() -> bool {
+    current().is_some()
+}
+
+pub(crate) fn now() -> Instant {
+    if is_simulated() {
+        tokio::time::Instant::now().into_std()
+    } else {
+        Instant::now()
+    }
+}
+
+fn current() -> Option<Rc<TaskContext>> {
+    CURRENT.try_with(|task| task.borrow().clone()).ok()?
+}
+
+#[expect(clippy::expect_used, reason = "a fault of the test")]
+fn expect_current() -> Rc<TaskContext> {
+    current().expect("only a simulated process may use its handles")
+}
+
+pub(super) fn current_process() -> Arc<ProcessState> {
+    Arc::clone(&expect_current().executor.borrow().process)
+}
+
+/// A number that no other living task or thread has.
+pub(super) fn current_id() -> Option<usize> {
+    current().map(|task| Rc::as_ptr(&task).addr())
+}
+
+/// The tasks of one tokio runtime of a process.
+#[derive(Debug)]
+pub(crate) struct Executor {
+    pub(super) process: Arc<ProcessState>,
+    /// `None` after the shutdown.
+    tasks: Mutex<Option<Vec<AbortHandle>>>,
+}
+
+impl Executor {
+    pub(super) fn new(process: Arc<ProcessState>) -> Arc<Self> {
+        let tasks = Mutex::new(Some(Vec::new()));
+        Arc::new(Self { process, tasks })
+    }
+
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        current().map(|task| task.executor.borrow().clone())
+    }
+
+    /// Returns a future that runs `task` in this executor's process.
+    pub(crate) fn adopt<T: Send + 'static>(self: &Arc<Self>, task: BoxFuture<T>) -> BoxFuture<T> {
+        let (sender, output) = tokio::sync::oneshot::channel();
+        let task = Box::pin(async move { drop(sender.send(task.await)) });
+        let task = SimulatedTask::new(Arc::clone(self), task);
+        Box::pin(async move {
+            task.await;
+            let output = output.await;
+            output.unwrap_or_else(|_| unreachable!("a task that ends has sent its output"))
+        })
+    }
+
+    /// Lets the shutdown abort this task.
+    pub(crate) fn track(&self, task: AbortHandle) {
+        let mut tasks = self.tasks.lock();
+        let Some(tasks) = &mut *tasks else {
+            return task.abort();
+        };
+        tasks.retain(|task| !task.is_finished());
+        tasks.push(task);
+    }
+
+    pub(crate) fn spawn<T: Send + 'static>(self: &Arc<Self>, task: BoxFuture<T>) -> JoinHandle<T> {
+        let task = self.process.host.spawn(self.adopt(task));
+        self.track(task.abort_handle());
+        task
+    }
+
+    /// Starts a thread, which outlives the shutdown.
+    pub(crate) fn spawn_blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        let thread = self.adopt(Box::pin(async move { work() }));
+        self.process.host.spawn(thread)
+    }
+
+    /// Blocks until `future` is ready. The tasks that it starts belong to this executor.
+    pub(super) fn block_on<T>(self: &Arc<Self>, future: impl Future<Output = T>) -> T {
+        let task = expect_current();
+        let outer = task.executor.replace(Arc::clone(self));
+        let output = block_on(future);
+        task.executor.replace(outer);
+        output
+    }
+
+    pub(super) fn shutdown(&self) {
+        let tasks = self.tasks.lock().take();
+        tasks.iter().flatten().for_each(AbortHandle::abort);
+    }
+}
+
+/// Whether a task may have released a lock since it was resumed.
+#[derive(PartialEq)]
+enum Progress {
+    Made,
+    None,
+}
+
+struct TaskContext {
+    executor: RefCell<Arc<Executor>>,
+    waker: RefCell<Waker>,
+    yielder: Cell<*const Yielder<(), Progress>>,
+    suspensions: Cell<u64>,
+    is_aborted: Cell<bool>,
+}
+
+impl TaskContext {
+    /// Only the task itself may call this.
+    fn suspend(&self, progress: Progress) {
+        self.suspensions.update(|count| count + 1);
+        // SAFETY: a context is reached only from the body of its coroutine, or through `CURRENT`
+        // while that body runs. The body has set the pointer first, and its yielder outlives it.
+        unsafe { &*self.yielder.get() }.suspend(progress);
+    }
+
+    /// Polls `future`, and waits for a wake-up if it is pending.
+    fn poll<T>(&self, future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Option<T> {
+        let (waker, suspensions) = (self.waker.borrow().clone(), self.suspensions.get());
+        if let Poll::Ready(output) = future.poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        // A poll that has blocked may have used up a wake-up that was meant for the future.
+        if self.suspensions.get() == suspensions {
+            self.suspend(Progress::Made);
+        }
+        None
+    }
+}
+
+/// Blocks the current task until `future` is ready.
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let (task, mut future) = (expect_current(), pin!(future));
+    loop {
+        if let Some(output) = task.poll(future.as_mut()) {
+            return output;
+        }
+    }
+}
+
+/// The same with a time limit. Returns whether `event` has come.
+pub(super) fn wait(event: impl Future<Output = ()>, timeout: Duration) -> bool {
+    block_on(tokio::time::timeout(timeout.max(MIN_WAIT), event)).is_ok()
+}
+
+pub(crate) fn sleep(time: Duration) {
+    wait(std::future::pending(), time);
+}
+
+/// Blocks the current task until `try_lock` succeeds.
+pub(super) fn acquire<G>(try_lock: impl Fn() -> Option<G>) -> G {
+    let mut progress = Progress::Made;
+    loop {
+        if let Some(guard) = try_lock() {
+            return guard;
+        }
+        let task = expect_current();
+        let waker = task.waker.borrow().clone();
+        current_process().lock_waiters.lock().push(waker);
+        task.suspend(std::mem::replace(&mut progress, Progress::None));
+    }
+}
+
+/// Polls a future on a stack of its own, so that a poll may block.
+struct SimulatedTask {
+    /// `None` when it has ended. Dropping a suspended coroutine would run its destructors.
+    running: Option<ManuallyDrop<RunningTask>>,
+    thread: ThreadId,
+    /// This only finishes a task that was aborted.
+    is_orphan: bool,
+}
+
+struct RunningTask {
+    coroutine: Coroutine<(), Progress, ()>,
+    context: Rc<TaskContext>,
+}
+
+// SAFETY: `running` is used and dropped only in `resume`, which panics on any other thread.
+unsafe impl Send for SimulatedTask {}
+
+impl SimulatedTask {
+    fn new(executor: Arc<Executor>, mut future: BoxFuture<()>) -> Self {
+        let context = Rc::new(TaskContext {
+            executor: RefCell::new(executor),
+            waker: RefCell::new(Waker::noop().clone()),
+            yielder: Cell::default(),
+            suspensions: Cell::new(0),
+            is_aborted: Cell::new(false),
+        });
+        #[expect(clippy::expect_used, reason = "as for any other allocation")]
+        let stack = (FREE_STACKS.with_borrow_mut(Vec::pop))
+            .unwrap_or_else(|| DefaultStack::new(STACK_BYTES).expect("no memory for a stack"));
+        let task = Rc::clone(&context);
+        let coroutine = Coroutine::with_stack(stack, move |yielder, ()| {
+            task.yielder.set(yielder);
+            while !task.is_aborted.get() && task.poll(future.as_mut()).is_none() {}
+        });
+        Self {
+            running: Some(ManuallyDrop::new(RunningTask { coroutine, context })),
+            thread: std::thread::current().id(),
+            is_orphan: false,
+        }
+    }
+
+    fn resume(&mut self, waker: &Waker) -> Poll<()> {
+        struct RestoreCurrent(Option<Rc<TaskContext>>);
+        impl Drop for RestoreCurrent {
+            fn drop(&mut self) {
+                CURRENT.set(self.0.take());
+            }
+        }
+        assert_eq!(self.thread, std::thread::current().id());
+        let Some(mut task) = self.running.take() else {
+            return Poll::Ready(());
+        };
+        let process = Arc::clone(&task.context.executor.borrow().process);
+        let result = if process.admit(waker) {
+            task.context.is_aborted.set(self.is_orphan);
+            task.context.waker.borrow_mut().clone_from(waker);
+            let _outer = RestoreCurrent(CURRENT.replace(Some(Rc::clone(&task.context))));
+            task.coroutine.resume(())
+        } else {
+            CoroutineResult::Yield(Progress::None)
+        };
+        if result != CoroutineResult::Yield(Progress::None) {
+            process.lock_waiters.lock().drain(..).for_each(Waker::wake);
+        }
+        if result != CoroutineResult::Return(()) {
+            self.running = Some(task);
+            return Poll::Pending;
+        }
+        let stack = ManuallyDrop::into_inner(task).coroutine.into_stack();
+        FREE_STACKS.with_borrow_mut(|stacks| stacks.push(stack));
+        Poll::Ready(())
+    }
+}
+
+impl Future for SimulatedTask {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if fastrand::u8(..REORDER_ODDS) == 0 {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.resume(cx.waker())
+    }
+}
+
+impl Drop for SimulatedTask {
+    /// An aborted task finishes the poll in which it blocks, and then drops its future. At the end
+    /// of the simulation it is leaked.
+    fn drop(&mut self) {
+        if self.running.is_none() || self.is_orphan || !turmoil::in_simulation() {
+            return;
+        }
+        let mut orphan = Self {
+            running: self.running.take(),
+            thread: self.thread,
+            is_orphan: true,
+        };
+        if orphan.resume(Waker::noop()).is_pending() {
+            tokio::spawn(orphan);
+        }
+    }
+}

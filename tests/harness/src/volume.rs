@@ -1,0 +1,210 @@
+//! A volume that may lose what was not synced.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, IoSlice};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use fastrand::Rng;
+use parking_lot::Mutex;
+use store::{Disk, DiskUsage, RealDisk};
+
+/// A disk writes this many bytes completely or not at all.
+const SECTOR_BYTES: u64 = 512;
+const DISK_BYTES: u64 = 100 << 20;
+
+/// Keeps what each write has replaced until the file is synced.
+#[derive(Default)]
+pub struct SimulatedDisk {
+    /// By inode number.
+    unsynced: Mutex<HashMap<u64, UnsyncedFile>>,
+    used_percent: AtomicU64,
+    sync_latency_ms: AtomicU64,
+    /// If set, each file of the log in this directory takes 1 % of the disk.
+    counted_log: OnceLock<PathBuf>,
+}
+
+struct UnsyncedFile {
+    file: File,
+    /// Position and former content of the sectors that were written, in this order.
+    replaced: Vec<(u64, Vec<u8>)>,
+}
+
+impl Disk for SimulatedDisk {
+    fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        let mut before = vec![0; buffers.iter().map(|buffer| buffer.len()).sum()];
+        // Bytes behind the end of the file count as zeros.
+        let _ = file.read_at(&mut before, position)?;
+        let mut unsynced = self.unsynced.lock();
+        let known = unsynced
+            .entry(file.metadata()?.ino())
+            .or_insert_with(|| UnsyncedFile {
+                file: file.try_clone().unwrap(),
+                replaced: Vec::new(),
+            });
+        let mut at = position;
+        while !before.is_empty() {
+            let len = before
+                .len()
+                .min((SECTOR_BYTES - at % SECTOR_BYTES) as usize);
+            let rest = before.split_off(len);
+            known.replaced.push((at, before));
+            (at, before) = (at + len as u64, rest);
+        }
+        RealDisk.write_at(file, buffers, position)
+    }
+
+    fn sync_data(&self, file: &File) -> io::Result<()> {
+        if let latency @ 1.. = self.sync_latency_ms.load(Ordering::Relaxed) {
+            runtime::thread::sleep(Duration::from_millis(latency));
+        }
+        self.unsynced.lock().remove(&file.metadata()?.ino());
+        Ok(())
+    }
+
+    fn drop_page_cache(&self, _: &File, _: u64, _: u64) {}
+
+    fn sync_file_system(&self, _: &File) -> Option<io::Result<()>> {
+        self.unsynced.lock().clear();
+        Some(Ok(()))
+    }
+
+    fn usage(&self, _: &Path) -> DiskUsage {
+        let log = self
+            .counted_log
+            .get()
+            .and_then(|log| fs::read_dir(log).ok());
+        let used =
+            self.used_percent.load(Ordering::Relaxed) + log.map_or(0, Iterator::count) as u64;
+        DiskUsage {
+            total: DISK_BYTES,
+            free: DISK_BYTES / 100 * 100u64.saturating_sub(used),
+        }
+    }
+}
+
+/// The directory of a broker, and its disk.
+pub struct Volume {
+    pub root: PathBuf,
+    pub disk: Arc<SimulatedDisk>,
+}
+
+impl Volume {
+    pub fn new(root: PathBuf) -> Self {
+        Self {
+            root,
+            disk: Arc::default(),
+        }
+    }
+
+    /// Lets other files fill the disk up to here.
+    pub fn set_used_percent(&self, percent: u64) {
+        self.disk.used_percent.store(percent, Ordering::Relaxed);
+    }
+
+    /// From now on, each file in this subdirectory takes 1 % of the disk.
+    pub fn count_log_files(&self, directory: &str) {
+        (self.disk.counted_log).get_or_init(|| self.root.join(directory));
+    }
+
+    /// Copies the volume as it is now.
+    pub fn take_snapshot(&self) {
+        copy_directory(&self.root, &self.root.with_added_extension("snapshot"));
+    }
+
+    /// Replaces the volume by its snapshot.
+    pub fn restore_snapshot(&mut self) {
+        self.clear();
+        fs::rename(self.root.with_added_extension("snapshot"), &self.root).unwrap();
+    }
+
+    /// Lets each sync of a file block its thread for this long.
+    pub fn set_sync_latency_ms(&self, latency: u64) {
+        self.disk.sync_latency_ms.store(latency, Ordering::Relaxed);
+    }
+
+    pub fn used_percent(&self) -> u64 {
+        self.disk.used_percent.load(Ordering::Relaxed)
+    }
+
+    /// Takes back the last unsynced writes of each file, and lets the next start see another boot.
+    /// Files that the store does not write through its [`Disk`] keep their content.
+    pub fn cut_power(&self, seed: u64) {
+        for (_, UnsyncedFile { file, replaced }) in self.disk.unsynced.lock().drain() {
+            // The order of the files differs from run to run, so each has its own generator.
+            let first = replaced.first().map_or(0, |(at, _)| *at);
+            let mut rng = Rng::with_seed(seed ^ first ^ (replaced.len() as u64) << 32);
+            for (at, before) in replaced[rng.usize(..=replaced.len())..].iter().rev() {
+                file.write_all_at(before, *at).unwrap();
+            }
+        }
+        // A store that was cut off in its first start lacks some files.
+        let _ = fs::remove_file(self.root.join("flushed"));
+        fs::create_dir_all(&self.root).unwrap();
+        fs::write(self.root.join("abort"), b"1").unwrap();
+        let path = self.root.join("offsets");
+        let (mut bytes, boot) = (fs::read(&path).unwrap_or_default(), store::boot_id());
+        if let Some(at) = bytes.windows(boot.len()).position(|window| window == boot) {
+            bytes[at] ^= 1;
+            let (content, crc) = bytes.split_last_chunk_mut().unwrap();
+            *crc = crc32fast::hash(content).to_be_bytes();
+            fs::write(path, bytes).unwrap();
+        }
+    }
+
+    /// Replaces the volume by an empty one.
+    pub fn clear(&mut self) {
+        if self.root.exists() {
+            fs::remove_dir_all(&self.root).unwrap();
+        }
+        self.disk = Arc::default();
+    }
+
+    /// Makes the log files that begin before this position older than `fileReservedTime`.
+    pub fn age_log_before(&self, position: u64) {
+        let Ok(entries) = fs::read_dir(self.root.join("commitlog")) else {
+            return;
+        };
+        for entry in entries.map(Result::unwrap) {
+            let base = entry.file_name().to_string_lossy().parse::<u64>();
+            if base.is_ok_and(|base| base < position) {
+                let file = File::options().write(true).open(entry.path()).unwrap();
+                file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            }
+        }
+    }
+
+    /// Copies what a backup contains: the log and the small files, but no queues.
+    pub fn copy_backup_from(&mut self, source: &Self) {
+        self.clear();
+        for directory in ["commitlog", "config", "timers"] {
+            let (from, to) = (source.root.join(directory), self.root.join(directory));
+            fs::create_dir_all(&to).unwrap();
+            for entry in fs::read_dir(&from).into_iter().flatten() {
+                let name = entry.unwrap().file_name().into_string().unwrap();
+                if !name.ends_with(".bak") && name != "synced" {
+                    fs::copy(from.join(&name), to.join(&name)).unwrap();
+                }
+            }
+            if let Some(progress) = store::synced_timer_progress(&from.join("synced")) {
+                fs::write(to.join("newest"), progress).unwrap();
+            }
+        }
+    }
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy_directory(&from, &to);
+        } else {
+            fs::copy(from, to).unwrap();
+        }
+    }
+}
