@@ -232,6 +232,15 @@ impl Drop for ServerProcess {
     }
 }
 
+impl Drop for MixedCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.directory.disable_cleanup(true);
+            eprintln!("logs and stores are in {}", self.directory.path().display());
+        }
+    }
+}
+
 static LAST_MOVE: Mutex<Option<Instant>> = Mutex::new(None);
 
 fn moved() {

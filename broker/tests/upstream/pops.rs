@@ -97,15 +97,18 @@ impl MixedCluster {
         mut missing: BTreeSet<String>,
     ) -> Vec<String> {
         let mut others = Vec::new();
-        until("the messages on lease", async || {
-            for message in self.pop(address, group).await {
-                self.acknowledge(address, &message).await;
-                if !missing.remove(&message.body) {
-                    others.push(message.body);
+        until(
+            &format!("the messages of {group} from {address}"),
+            async || {
+                for message in self.pop(address, group).await {
+                    self.acknowledge(address, &message).await;
+                    if !missing.remove(&message.body) {
+                        others.push(message.body);
+                    }
                 }
-            }
-            missing.is_empty()
-        })
+                missing.is_empty()
+            },
+        )
         .await;
         others
     }
@@ -226,7 +229,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let (theirs, ours) = (scene.java_address(), scene.our_address(30911));
     let role = "brokerId=0\nbrokerRole=ASYNC_MASTER\n";
     let ha = theirs.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;
-    let more = format!("{role}haListenPort={ha}\n");
+    // It then stops before it has written its timer wheel, as it may on a busy machine.
+    let more = format!("{role}haListenPort={ha}\ntimerFlushIntervalMs=600000\n");
     let conf = scene.conf("broker", "mixed-a", &theirs, &names, &more);
     let original = scene.start_java("5.3.3", &conf);
     let topic = TopicConfig::new(TOPIC, QUEUES, 6);

@@ -113,7 +113,7 @@ proptest! {
     /// What is written for upstream is read back whole; what is due beyond its window lies in an
     /// earlier slot.
     #[test]
-    fn the_files_of_upstream_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60)) {
+    fn the_files_of_upstream_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
         let dir = tempfile::tempdir().unwrap();
         let now = 1_797_550_900_000;
         let mut index = TimerIndex::open(timer_dir(dir.path()), now).unwrap();
@@ -125,6 +125,9 @@ proptest! {
         let checkpoint = upstream.write(&index, &progress, &hand_over(now)).unwrap();
         prop_assert_eq!(upstream.checkpoint().unwrap(), Some(checkpoint));
         prop_assert_eq!((checkpoint.read_time_ms, checkpoint.queue_offset), (now, 61));
+        if is_wheel_stale {
+            std::fs::write(dir.path().join("timerwheel"), []).unwrap();
+        }
         let far = std::cell::Cell::new(0);
         let of_record = |phy_offset: u64, _| {
             far.set(far.get() + 1);

@@ -165,17 +165,10 @@ impl UpstreamTimerFiles {
         let precision = precision_of(&slots, read_time_ms);
         let read_time_ms = read_time_ms.div_euclid(precision) * precision;
         let pending = |time: i64| time.saturating_mul(precision) >= read_time_ms;
-        let Some(from) = slots
-            .iter()
-            .filter(|slot| pending(slot.time))
-            .map(|slot| slot.first.max(0).unsigned_abs())
-            .min()
-        else {
-            return Ok((Vec::new(), read_time_ms));
-        };
         let mut units = Vec::new();
         let mut missing = 0;
-        self.for_each_unit(from, |unit| {
+        // Only the timer log is complete: `TimerMessageStore.shutdown` does not flush the wheel.
+        self.for_each_unit(|unit| {
             if !pending(unit.due_ms.div_euclid(precision)) {
                 return;
             }
@@ -208,8 +201,8 @@ impl UpstreamTimerFiles {
         Ok((units, read_time_ms))
     }
 
-    /// All slots that are in use.
-    fn slots(&self) -> io::Result<Vec<TimerWheelSlot>> {
+    /// The times of all slots that are in use.
+    fn slots(&self) -> io::Result<Vec<i64>> {
         let file = match File::open(self.wheel()) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -230,25 +223,20 @@ impl UpstreamTimerFiles {
             if n == 0 {
                 break;
             }
-            slots.extend(buffer[..n].chunks_exact(SLOT).filter_map(|bytes| {
-                let time = i64_at(bytes, 0)?;
-                let first = i64_at(bytes, 8)?;
-                (time > 0).then_some(TimerWheelSlot { time, first })
-            }));
+            let times = buffer[..n]
+                .chunks_exact(SLOT)
+                .filter_map(|slot| i64_at(slot, 0));
+            slots.extend(times.filter(|time| *time > 0));
             at += n as u64;
         }
         Ok(slots)
     }
 
-    fn for_each_unit(&self, from: u64, mut each: impl FnMut(TimerLogUnit)) -> io::Result<()> {
+    fn for_each_unit(&self, mut each: impl FnMut(TimerLogUnit)) -> io::Result<()> {
         for base in numbered_files(&self.log())? {
             let path = self.log().join(file_name(base));
             let file = File::open(&path)?;
-            let length = file.metadata()?.len();
-            if base + length <= from {
-                continue;
-            }
-            let mut at = from.saturating_sub(base);
+            let mut at = 0;
             let mut buffer = vec![0; UNIT * 16_384];
             'file: loop {
                 let n = read_full_at(&file, &mut buffer, at)?;
@@ -392,16 +380,10 @@ impl TimerExportParams {
     }
 }
 
-#[derive(Clone, Copy)]
-struct TimerWheelSlot {
-    time: i64,
-    first: i64,
-}
-
 /// The slots are at most some days ahead of the read time, so the unit with the nearest result is
 /// the right one.
-fn precision_of(slots: &[TimerWheelSlot], read_time_ms: i64) -> i64 {
-    let newest = slots.iter().map(|slot| slot.time).max().unwrap_or(0);
+fn precision_of(slots: &[i64], read_time_ms: i64) -> i64 {
+    let newest = slots.iter().copied().max().unwrap_or(0);
     PRECISIONS_MS
         .into_iter()
         .min_by_key(|precision| (newest.saturating_mul(*precision) - read_time_ms).abs())
