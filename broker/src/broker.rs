@@ -10,7 +10,7 @@ use std::time::Duration;
 use broker_core::access::plain;
 use broker_core::access::plain::PlainAcl;
 use broker_core::access::users::User;
-use broker_core::ack::{PendingSendAckTable, SendResponseEncoder};
+use broker_core::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use broker_core::config_file::ConfigFileWriter;
 use broker_core::delay::delivery::DueMessageDeliverer;
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
@@ -288,6 +288,13 @@ impl Broker {
             let group = DLedgerHandle::start(state, prepared, group, tables)
                 .map_err(BrokerStartError::Group)?;
             let _ = broker.context.group.set(group);
+            let (context, stop) = (Arc::clone(&broker.context), broker.stop.clone());
+            broker.spawn(async move {
+                if let Some(group) = context.group.get() {
+                    stop.run_until_cancelled(group.watch_registration(&context.state))
+                        .await;
+                }
+            });
         }
         broker.add_missing_users(migrated);
         broker.spawn(crate::placement::run(
@@ -439,7 +446,9 @@ impl Broker {
                 let timeout =
                     Duration::from_millis(u64::try_from(config.sync_flush_timeout).unwrap_or(0));
                 if let Some(before) = now.checked_sub(timeout) {
-                    broker.acks.expire(before);
+                    broker
+                        .acks
+                        .expire(before, broker.reached(SendAckLevel::Replicated));
                 }
                 if let Some(before) = now.checked_sub(MAX_ACK_HOLD) {
                     let confirm = broker.store.watermarks().confirm;
@@ -478,7 +487,14 @@ impl Broker {
             self.ha.retire(state, deadline).await;
         }
         (state.clients.forwarding).set_last_master(state.node.is_master());
-        state.node.registrar.stop().await;
+        let mut unregistered = std::pin::pin!(state.node.registrar.stop());
+        if tokio::time::timeout_at(deadline, &mut unregistered)
+            .await
+            .is_err()
+        {
+            state.node.registrar.state().grace_period_ended.notify_one();
+            unregistered.await;
+        }
         let drain = state.node.settings.shutdown_drain;
         let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
         forward::drain(state, deadline + drain).await;
@@ -582,11 +598,12 @@ fn listen_to_store(
         let (Some(state), Some(compaction)) = (weak.upgrade(), compaction.upgrade()) else {
             return false;
         };
-        state.schedule.can_release(log.end)
+        let is_free = state.schedule.can_release(log.end)
             && state.timers.can_release(log.clone())
             && transaction_check::can_release(&state, &log)
             && compaction.can_release(&log)
-            && state.state_log.can_release(&log)
+            && state.state_log.can_release(&log);
+        is_free || metadata_sync::request_release(&state, log)
     }));
     let (weak, ha) = (Arc::downgrade(state), Arc::downgrade(ha));
     store.on_watermark(Box::new(move |marks| {

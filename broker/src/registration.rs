@@ -64,6 +64,8 @@ const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval in which a former master checks whether its successor has registered.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Limit of that wait, for a name server that the successor does not reach.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A master that restarts, or starts after its slave, is back within this time.
 const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
@@ -287,6 +289,8 @@ impl NamesrvRegistrationWorker {
             self.register_due(&broker);
             if Instant::now() >= next_heartbeat {
                 next_heartbeat = Instant::now() + self.send_heartbeats(&broker);
+                // A connection may have closed.
+                self.publish();
             }
             drop(broker);
             let idle = self.servers.values().filter(|s| !s.in_flight);
@@ -436,8 +440,7 @@ impl NamesrvRegistrationWorker {
     /// A former master stays in the routes until its successor has taken its place, because it can
     /// forward requests. A client that found no master would keep that route for 30 s.
     async fn await_successor(&mut self, broker: &BrokerState) {
-        let role = broker.node.role.current();
-        if !broker.node.elects_master() || role.role == ReplicaRole::Master || !self.was_master {
+        if !self.is_former_master(&broker.node.role.current()) {
             return;
         }
         self.was_master = false;
@@ -453,10 +456,23 @@ impl NamesrvRegistrationWorker {
             });
         }
         let mut roles = broker.node.role.subscribe();
+        let cannot_forward = async {
+            // A successor that fails at once is replaced after one timeout.
+            tokio::time::sleep(2 * limit).await;
+            let mut roles = broker.node.role.subscribe();
+            let _ = roles.wait_for(|role| role.master.address.is_none()).await;
+        };
         tokio::select! {
-            _ = tokio::time::timeout(limit, waits.join_all()) => {}
+            _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, waits.join_all()) => {}
+            () = cannot_forward => {}
+            () = self.state.grace_period_ended.notified() => {}
             _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
         }
+    }
+
+    /// Whether a registration in this role could leave a route without a master.
+    fn is_former_master(&self, role: &ReplicaRoleState) -> bool {
+        self.was_master && role.role != ReplicaRole::Master
     }
 
     fn all_due(&mut self) {
@@ -478,10 +494,10 @@ impl NamesrvRegistrationWorker {
             return;
         }
         let due = |server: &NamesrvRegistrationTarget| !server.in_flight && server.next <= now;
-        if !self.servers.values().any(due) {
+        if !self.servers.values().any(due) || self.is_former_master(&role) {
             return;
         }
-        self.was_master = role.role == ReplicaRole::Master;
+        self.was_master = role.role == ReplicaRole::Master && broker.node.elects_master();
         let full = RegistrationRequest::new(broker, &role, RegistrationTopics::All, self.changes);
         // A slave learns its master's address only from the response to a complete registration. In
         // a dledger group the master must always register completely, because another member that
@@ -537,7 +553,7 @@ impl NamesrvRegistrationWorker {
             RegistrationTopics::Some(topics),
             self.changes,
         );
-        if some.topics.is_empty() {
+        if some.topics.is_empty() || self.is_former_master(&role) {
             return self.all_due();
         }
         for (&address, server) in &mut self.servers {
@@ -560,6 +576,8 @@ impl NamesrvRegistrationWorker {
 
     /// Sends a name server the topics that changed while the last registration was in flight.
     fn register_rest(&mut self, broker: &BrokerState, address: SocketAddr) {
+        let role = broker.node.role.current();
+        let is_former_master = self.is_former_master(&role);
         let Some(server) = self.servers.get_mut(&address) else {
             return;
         };
@@ -567,14 +585,13 @@ impl NamesrvRegistrationWorker {
         if topics.is_empty() {
             return;
         }
-        let role = broker.node.role.current();
         let some = RegistrationRequest::new(
             broker,
             &role,
             RegistrationTopics::Some(&topics),
             self.changes,
         );
-        if some.topics.is_empty() {
+        if some.topics.is_empty() || is_former_master {
             server.next = Instant::now();
             return;
         }

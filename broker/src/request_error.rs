@@ -140,6 +140,9 @@ impl From<MetadataCommitUnknown> for RequestError {
 /// A change that this broker shows, but that a crash or an election may take back.
 impl From<DurabilityError> for RequestError {
     fn from(error: DurabilityError) -> Self {
+        if error == DurabilityError::NotMaster {
+            return Self::new(response_code::SERVICE_NOT_AVAILABLE, error.to_string());
+        }
         Self::system_error(format!(
             "the change is made, but may still be lost: {error}"
         ))

@@ -579,10 +579,15 @@ impl PendingSendAckTable {
         }
     }
 
-    /// Answers FLUSH_DISK_TIMEOUT to sends that were read before this time.
-    pub fn expire(&self, before: Instant) {
+    /// Answers FLUSH_DISK_TIMEOUT to sends that were read before this time. Clients take that for
+    /// "stored", so an elected master gives it only for messages up to `replicated`.
+    pub fn expire(&self, before: Instant, replicated: u64) {
+        let is_elected = self.not_replicated.0 != response_code::FLUSH_SLAVE_TIMEOUT;
         for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
-            let done = self.take(level, |w| w.answer.started <= before);
+            let may_be_cut = |w: &QueuedSendAck| is_elected && w.answer.end > replicated;
+            let unknown = self.take(level, |w| w.answer.started <= before && may_be_cut(w));
+            self.give(unknown, Some(self.not_replicated));
+            let done = self.take(level, |w| w.answer.started <= before && !may_be_cut(w));
             self.give(
                 done,
                 Some((
@@ -804,9 +809,9 @@ mod tests {
                 .wait(SendAckLevel::Flushed, &a, answer(1, 200), || 0)
                 .is_none()
         );
-        table.expire(Instant::now() - Duration::from_secs(1));
+        table.expire(Instant::now() - Duration::from_secs(1), 0);
         assert_eq!(sent(&a), []);
-        table.expire(Instant::now());
+        table.expire(Instant::now(), 0);
         assert_eq!(sent(&a), [(1, response_code::FLUSH_DISK_TIMEOUT)]);
         assert!(
             table

@@ -60,6 +60,7 @@ impl<'a> Leadership<'a> {
     /// Makes the broker master in this term, which is 0 with fixed roles.
     pub fn lead(self, _prepared: PreparedLeadership, term: u64) {
         debug_assert_eq!(term != 0, self.0.node.elects_master());
+        self.0.metadata_sync.set_filling(false);
         self.0.node.role.update(|role| {
             *role = ReplicaRoleState {
                 role: ReplicaRole::Master,

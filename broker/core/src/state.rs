@@ -67,6 +67,9 @@ pub enum DurabilityError {
     /// The record is in this broker's log, and may still be lost with it.
     #[error("the disk or the other brokers of the group did not confirm it in time")]
     Unconfirmed,
+    /// Nothing was changed.
+    #[error("service not available now: this broker does not lead its group")]
+    NotMaster,
 }
 
 /// The state that the parts of a broker share: data and handles.
@@ -272,6 +275,13 @@ impl BrokerState {
     ) -> Self {
         let (masters, name_servers) = (node.client(), node.name_server_client());
         let clients = ClientManagers::default();
+        // With fixed roles the master may be gone for long, so a slave serves what it has. Without
+        // name servers it would never learn that it has caught up.
+        let is_new_slave = node.role.role() == ReplicaRole::Slave
+            && store.written() == store.min_phy_offset()
+            && !node.config().namesrv_addr.is_empty();
+        let metadata_sync = MetadataSyncState::default();
+        metadata_sync.set_filling(node.elects_master() || is_new_slave);
         if node.elects_master() {
             state_log.include_locks(Arc::clone(&clients.locks));
         }
@@ -295,7 +305,7 @@ impl BrokerState {
             timers,
             election: OnceLock::new(),
             ha_client: HaClientState::default(),
-            metadata_sync: MetadataSyncState::default(),
+            metadata_sync,
             acting: ActingMasterState::default(),
             masters,
             pools: RequestPools::new(),
@@ -377,12 +387,16 @@ impl BrokerState {
 
     /// Runs an administrative change of offsets, request modes or deletions, and waits until its
     /// record is as safe as a send. A synchronous master without a slave does not wait for one,
-    /// because consumption goes on without it. On a slave the change stays local. Blocks.
+    /// because consumption goes on without it. On a slave with a fixed role the change stays
+    /// local. Blocks.
     pub fn change_state<T, E: From<DurabilityError>>(
         &self,
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
         let (epoch, is_master) = (self.acks.epoch(), self.node.is_master());
+        if !is_master && self.node.elects_master() {
+            return Err(DurabilityError::NotMaster.into());
+        }
         let result = change()?;
         if is_master {
             self.state_log.flush().map_err(DurabilityError::from)?;
@@ -535,6 +549,11 @@ impl BrokerState {
     /// Clients try another group after this code, but not after SLAVE_NOT_AVAILABLE.
     #[cold]
     fn too_few_in_sync(&self) -> (i32, String) {
+        let now = self.node.clock.monotonic();
+        if (self.election.get()).is_some_and(|election| election.member().is_isolated(now)) {
+            let remark = "service not available now: this broker reaches neither the controller nor its slaves, and may have been replaced";
+            return (response_code::SERVICE_NOT_AVAILABLE, remark.to_owned());
+        }
         let required = required_replicas(&self.node.config());
         let remark = format!(
             "service not available now: this group takes messages only while {required} of its brokers are in sync"

@@ -43,7 +43,7 @@ impl GroupLinks {
             let route = broker.routes.recent_route(topic, PAUSE).await;
             if let Some(address) = route.and_then(|(route, _)| master_in(&route, group)) {
                 // In term 0, a former master at this address passes the request on.
-                let link = MasterLink::new(broker, 0, address);
+                let link = MasterLink::new(broker, group, 0, address);
                 if link.connect(None).await {
                     let entry = (Arc::clone(&link), Instant::now());
                     self.0.lock().insert(group.to_owned(), entry);

@@ -38,6 +38,10 @@ pub(crate) const FORWARDED: &str = "passedOn";
 pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
 /// The ext field of such a request with the term in which its receiver was master.
 pub(crate) const MASTER_TERM: &str = "masterTerm";
+/// The ext fields with the names of the group that it is meant for. Routes may span clusters, so a
+/// request for another group names no cluster.
+const TARGET_GROUP: &str = "targetBrokerName";
+const TARGET_CLUSTER: &str = "targetClusterName";
 
 /// A held request is looked at again after a quarter of its wait so far, within these limits.
 const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
@@ -67,7 +71,8 @@ pub(crate) enum ForwardPolicy {
     Read,
     /// A slave serves it itself while it cannot reach a master.
     IfReachable,
-    /// A slave serves it from its own log, unless that may not be a part of the master's.
+    /// A slave serves it from its own log, unless that may not be a part of the master's. It
+    /// refuses while that log is still filling.
     IfUndecided,
 }
 
@@ -100,6 +105,8 @@ pub(crate) struct RequestForwarder {
     /// When the first and the last request of the current wait were held.
     held: Option<(Instant, Instant)>,
     last_forwarded: Option<Instant>,
+    /// Responses that a former master still owed at the last decision.
+    awaited: usize,
 }
 
 impl RequestForwarder {
@@ -119,6 +126,13 @@ impl RequestForwarder {
     ) -> ForwardDecision {
         let (role, now) = (broker.node.role.current(), Instant::now());
         let is_elected = broker.node.elects_master();
+        let is_filling = role.role == ReplicaRole::Slave && broker.metadata_sync.is_filling();
+        if is_elected && is_filling && policy == ForwardPolicy::IfUndecided {
+            // After a response of the master, this slave's own would seem to go back.
+            let refuse = || ForwardDecision::Refuse(unavailable("this broker is catching up"));
+            let delay = self.hold_within(max_hold(broker) / 4, now);
+            return delay.map_or_else(refuse, ForwardDecision::Hold);
+        }
         let applies = match policy {
             ForwardPolicy::AlsoWithFixedRoles => is_elected || master_address(&role).is_some(),
             ForwardPolicy::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
@@ -130,17 +144,20 @@ impl RequestForwarder {
         let master = master_address(&role)
             .filter(|_| sender_term.is_none_or(|term| term < role.term))
             .filter(|address| *address != broker.node.address_for_brokers());
-        if let Some(link) = self.link.clone() {
-            let is_current = (link.term, Some(&*link.address)) == (role.term, master);
-            if !is_current
-                && link.unanswered.load(Ordering::Acquire) > 0
+        let is_outdated =
+            |link: &Arc<MasterLink>| (link.term, Some(&*link.address)) != (role.term, master);
+        if let Some(link) = self.link.clone().filter(is_outdated) {
+            let unanswered = link.unanswered.load(Ordering::Acquire);
+            if unanswered < std::mem::replace(&mut self.awaited, unanswered) {
+                self.held = None;
+            }
+            if unanswered > 0
                 && let Some(delay) = self.hold_within(max_hold_for_order(broker), now)
             {
                 return ForwardDecision::Hold(delay);
             }
-            if !is_current {
-                self.close();
-            }
+            link.overtaken.cancel();
+            self.close();
         }
         if role.role == ReplicaRole::Master {
             // It is about to hand over.
@@ -170,7 +187,8 @@ impl RequestForwarder {
                 self.close();
             }
         }
-        let can_serve = policy == ForwardPolicy::IfReachable && role.role == ReplicaRole::Slave;
+        let can_serve =
+            policy == ForwardPolicy::IfReachable && role.role == ReplicaRole::Slave && !is_filling;
         let waits = is_connecting || is_elected && !can_serve;
         match waits.then(|| self.hold(broker)).flatten() {
             Some(delay) => ForwardDecision::Hold(delay),
@@ -209,10 +227,11 @@ impl RequestForwarder {
         {
             self.close();
         }
-        if let Some(connection) = self.link.as_ref().and_then(|link| link.connection())
+        if let Some(link) = &self.link
+            && let Some(connection) = link.connection()
             && let Some(heartbeat) = link_heartbeat(broker, client.id())
         {
-            connection.oneway(heartbeat);
+            connection.oneway(link.addressed(heartbeat));
         }
     }
 
@@ -232,6 +251,7 @@ impl RequestForwarder {
     pub(crate) fn close(&mut self) {
         if let Some(link) = self.link.take() {
             link.retired.cancel();
+            self.awaited = 0;
         }
     }
 }
@@ -248,7 +268,7 @@ fn max_hold(broker: &BrokerState) -> Duration {
     broker.node.settings.election_timeout.duration()
 }
 
-/// Longest wait for the responses of a former master, before requests go to the next one.
+/// Longest wait for the next response of a former master, before requests go to the next one.
 fn max_hold_for_order(broker: &BrokerState) -> Duration {
     max_hold(broker) / 2
 }
@@ -263,6 +283,27 @@ pub(crate) fn freeze_timeout(broker: &BrokerState) -> Duration {
 #[inline]
 pub(crate) fn is_serving_master(broker: &BrokerState) -> bool {
     broker.node.is_master() && broker.node.phase() == BrokerLifecyclePhase::Running
+}
+
+/// Refuses a request from a [`MasterLink`] to an address that another group has taken over.
+#[cold]
+pub(crate) fn check_target(
+    broker: &BrokerState,
+    request: &RemotingRequestView<'_>,
+) -> Result<(), RequestError> {
+    let differs = |field, own: &str| {
+        request
+            .header
+            .ext_get(field)
+            .is_some_and(|named| named != own)
+    };
+    let cluster = &broker.node.settings.raw.broker_cluster_name;
+    if differs(TARGET_GROUP, broker.node.name()) || differs(TARGET_CLUSTER, cluster) {
+        return Err(unavailable(
+            "another broker group has the master's address now",
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if this broker must not forward a request that it reads now.
@@ -296,6 +337,12 @@ fn unavailable(why: &str) -> RequestError {
     RequestError::new(response_code::SERVICE_NOT_AVAILABLE, remark)
 }
 
+fn outcome_unknown(why: impl std::fmt::Display) -> RequestError {
+    RequestError::system_error(format!(
+        "it is not known whether the master has served the request: {why}"
+    ))
+}
+
 /// The heartbeat with which the master can ask this client for transactions and bring it replies.
 /// Consumers send their own to all members, unless a lent address has led them here instead.
 fn link_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> {
@@ -324,6 +371,8 @@ fn link_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> 
 /// The connection to the master for one client.
 pub(crate) struct MasterLink {
     term: u64,
+    group: String,
+    cluster: Option<String>,
     address: String,
     /// It owns the connection.
     client: RemotingClient,
@@ -332,17 +381,23 @@ pub(crate) struct MasterLink {
     /// Requests without a response, other than polls.
     unanswered: AtomicUsize,
     retired: CancellationToken,
+    /// Newer requests take another way, so none of this link may be acknowledged any more.
+    overtaken: CancellationToken,
 }
 
 impl MasterLink {
-    fn new(broker: &BrokerState, term: u64, address: String) -> Arc<Self> {
+    fn new(broker: &BrokerState, group: &str, term: u64, address: String) -> Arc<Self> {
+        let own_cluster = || broker.node.settings.raw.broker_cluster_name.clone();
         Arc::new(Self {
+            group: group.to_owned(),
+            cluster: (group == broker.node.name()).then(own_cluster),
             term,
             address,
             client: broker.node.forwarding_client(),
             connection: OnceLock::new(),
             unanswered: AtomicUsize::new(0),
             retired: CancellationToken::new(),
+            overtaken: CancellationToken::new(),
         })
     }
 
@@ -353,7 +408,7 @@ impl MasterLink {
         term: u64,
         address: String,
     ) -> Arc<Self> {
-        let link = Self::new(broker, term, address);
+        let link = Self::new(broker, broker.node.name(), term, address);
         let handler = client.request_handler();
         link.client.set_handler(move |master, request| {
             handler(master, request);
@@ -371,9 +426,17 @@ impl MasterLink {
             .inspect_err(|error| tracing::debug!(%error, "cannot forward to the master"))
             .ok();
         if let Some((connection, first)) = connection.as_ref().zip(first) {
-            connection.oneway(first);
+            connection.oneway(self.addressed(first));
         }
         self.connection.get_or_init(|| connection).is_some()
+    }
+
+    fn addressed(&self, request: RemotingCommand) -> RemotingCommand {
+        let request = request.with_ext(TARGET_GROUP, &self.group);
+        match &self.cluster {
+            Some(cluster) => request.with_ext(TARGET_CLUSTER, cluster),
+            None => request,
+        }
     }
 
     fn connection(&self) -> Option<&Arc<Connection>> {
@@ -398,7 +461,7 @@ impl MasterLink {
         request: RemotingCommand,
     ) -> impl Future<Output = Result<RemotingCommand, RequestError>> + Send + use<> {
         let is_poll = is_poll(request.code);
-        let mut request = principal.name_in(request);
+        let mut request = self.addressed(principal.name_in(request));
         request.flag = FLAG_FORWARDED;
         let request = request.with_ext(MASTER_TERM, self.term.to_string());
         let (link, broker) = (Arc::clone(self), Arc::clone(broker));
@@ -415,13 +478,13 @@ impl MasterLink {
                 }
             } else {
                 let _ordered = UnansweredRequest::count(&link.unanswered);
-                connection.invoke(request, RESPONSE_TIMEOUT).await
+                tokio::select! {
+                    biased;
+                    () = link.overtaken.cancelled() => return Err(outcome_unknown("it was replaced")),
+                    response = connection.invoke(request, RESPONSE_TIMEOUT) => response,
+                }
             };
-            response.map_err(|error| {
-                RequestError::system_error(format!(
-                    "it is not known whether the master has served the request: {error}"
-                ))
-            })
+            response.map_err(outcome_unknown)
         });
         let early = response.as_mut().now_or_never();
         async move {

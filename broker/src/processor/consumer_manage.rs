@@ -92,6 +92,13 @@ pub(crate) fn query_consumer_offset(
         // corrects it.
         let _ = broker.store.find_queue(topic, queue_id);
     }
+    if broker.metadata_sync.is_filling() {
+        let remark = "service not available now: this broker is still copying its master's offsets";
+        return Err(RequestError::new(
+            response_code::SERVICE_NOT_AVAILABLE,
+            remark,
+        ));
+    }
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
         return offset_answer(offset);
     }

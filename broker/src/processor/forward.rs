@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::node::role::ReplicaRole;
 use bytes::BytesMut;
 use memory::{MemoryReservation, SMALL_BYTES};
 use protocol::header::{ChangeInvisibleTimeResponseHeader, PopMessageResponseHeader};
@@ -154,11 +155,11 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
         // It serves only pulls of consumers from which it has had a heartbeat.
         || !has(pull_sys_flag::SUBSCRIPTION)
             && broker.clients.consumers.group(&pull.consumer_group).is_none();
-    Some(if is_for_master {
-        ForwardPolicy::IfReachable
-    } else {
-        ForwardPolicy::IfUndecided
-    })
+    if is_for_master {
+        return Some(ForwardPolicy::IfReachable);
+    }
+    // Also a slave that is still filling serves the messages that it has.
+    (broker.node.role.role() == ReplicaRole::Undecided).then_some(ForwardPolicy::IfUndecided)
 }
 
 fn forward(

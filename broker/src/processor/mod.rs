@@ -56,7 +56,7 @@ pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestCodeHandler, RequestDispatchEntry};
 use crate::authorization::{Authorizer, PRINCIPAL_ADDRESS, Principal};
 use crate::context::BrokerServices;
-use crate::forward::{FLAG_FORWARDED, RequestForwarder};
+use crate::forward::{FLAG_FORWARDED, RequestForwarder, check_target};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -129,6 +129,9 @@ impl RequestDispatcher {
         local: &mut ConnectionState,
         request: &RemotingRequestView<'_>,
     ) -> Result<Principal, RequestError> {
+        if request.header.flag & FLAG_FORWARDED != 0 {
+            check_target(&self.context.state, request)?;
+        }
         let Some(authorizer) = &self.authorizer else {
             let address = match request.header.flag & FLAG_FORWARDED {
                 0 => connection.peer(),

@@ -285,8 +285,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .admin_only(),
     ),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
+        .forward(ForwardPolicy::Always)
         .needs(RequiredPermission::topic(A::DELETE).admin_only()),
     RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER_LIST, topics::delete_topic_list)
+        .forward(ForwardPolicy::Always)
         .needs(
             RequiredPermission::topic(A::DELETE)
                 .in_body(access::of_deleted_topics)
@@ -404,6 +406,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::both(A::GET)),
     RequestDispatchEntry::blocking(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
+        .forward(ForwardPolicy::Always)
         .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
         .needs(RequiredPermission::both(A::GET)),
@@ -411,6 +414,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::INVOKE_BROKER_TO_RESET_OFFSET,
         reset_offset::reset_offset,
     )
+    .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::blocking(
         code::QUERY_CORRECTION_OFFSET,
@@ -488,6 +492,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::inline(peer::HA_FOLLOW, |broker, request| {
         Ok(peer::follow(broker, request))
+    })
+    .needs(RequiredPermission::BROKER),
+    RequestDispatchEntry::blocking(peer::HA_RELEASE_FILE, |broker, request| {
+        Ok(peer::release_file(broker, request))
     })
     .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::blocking(peer::HA_CHECKSUMS, |broker, request| {

@@ -167,8 +167,8 @@ fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError
 /// DELETE_TOPIC_IN_BROKER (215). Removes files, so it may block.
 ///
 /// `mqadmin deleteSubGroup` of 5.x deletes the group's topics at every address of the cluster and
-/// stops at the first error. So a slave accepts the request. It does nothing, because it copies the
-/// deletion from its master.
+/// stops at the first error. So a slave with a fixed role accepts the request. It does nothing,
+/// because it copies the deletion from its master.
 pub(crate) fn delete_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -200,8 +200,8 @@ fn delete_named_topics(
 ) -> RequestHandlerResult {
     match broker.node.role.current().role {
         ReplicaRole::Master => {}
-        ReplicaRole::Slave => return ok(),
-        ReplicaRole::Undecided => {
+        ReplicaRole::Slave if !broker.node.elects_master() => return ok(),
+        ReplicaRole::Slave | ReplicaRole::Undecided => {
             let (code, remark) = broker.not_master();
             return Err(RequestError::new(code, remark));
         }

@@ -20,6 +20,9 @@ use crate::{MAX_GROUPS, MAX_MEMBERS};
 
 /// A requested switchover that has not begun within this time is dropped.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A master that is silent for this many election timeouts is replaced even if its slaves reach it,
+/// because it cannot register either.
+const CUT_OFF_TIMEOUTS: u32 = 2;
 /// Limit of a name or an address in a report.
 const MAX_TEXT_BYTES: usize = 300;
 /// Limit of ids and epochs, which upstream's requests carry as `int`.
@@ -121,6 +124,8 @@ struct MemberSession {
     /// `None` after it has closed.
     connection: Option<u64>,
     heard_at: Duration,
+    /// The member has no id of its own.
+    has_assigned_id: bool,
 }
 
 impl MemberSession {
@@ -195,7 +200,8 @@ impl Controller {
         }
         let mut known = row.map(|row| row.members.clone()).unwrap_or_default();
         known.extend((members.iter()).map(|(id, m)| (*id, m.report.addresses.clone())));
-        if report.id == 0 {
+        let has_assigned_id = report.id == 0;
+        if has_assigned_id {
             let same = known.iter().find(|(_, known)| **known == report.addresses);
             let next = || known.last_key_value().map_or(1, |(id, _)| id + 1);
             report.id = same.map_or_else(next, |(id, _)| *id);
@@ -206,6 +212,8 @@ impl Controller {
             Some(old) if is_same(old) && old.report.sequence > report.sequence => {
                 return Err(HeartbeatError::Outdated);
             }
+            // Until the row lists it, an assigned id gives way to a configured or stored one.
+            Some(old) if old.has_assigned_id && !has_assigned_id && !is_listed(&id) => {}
             Some(old) if !is_same(old) && old.is_alive(now) => {
                 let address = old.report.addresses.for_brokers.clone();
                 return Err(HeartbeatError::DuplicateId { id, address });
@@ -219,6 +227,7 @@ impl Controller {
             report,
             connection: Some(connection),
             heard_at: now,
+            has_assigned_id,
         };
         members.insert(id, session);
         Ok(id)
@@ -275,6 +284,11 @@ impl Controller {
             id,
             state: view.row().cloned(),
             successor: view.row().and_then(|row| view.successor(row)),
+            has_candidate: view.row().is_some_and(|row| view.has_candidate(row)),
+            is_master_cut_off: view.row().is_some_and(|row| {
+                view.master_silence(row) >= row.election_timeout.duration() * CUT_OFF_TIMEOUTS
+                    && view.has_candidate(row)
+            }),
             problem: view.problem(),
         }
     }
@@ -458,11 +472,16 @@ impl<'a> GroupView<'a> {
             .then_some(ElectionReason::MasterResigned)
     }
 
+    fn master_silence(&self, row: &GroupState) -> Duration {
+        let master = self.sessions.members.get(&row.master);
+        let heard_at = master.map_or(self.leads_since, |master| master.heard_at);
+        self.now.saturating_sub(heard_at)
+    }
+
     /// Whether both this slave and the controller have lost the master.
     fn has_lost_master(&self, row: &GroupState, slave: &MemberReport) -> bool {
         let master = self.sessions.members.get(&row.master);
-        let heard_at = master.map_or(self.leads_since, |master| master.heard_at);
-        let is_silent = self.now.saturating_sub(heard_at) >= row.election_timeout.duration();
+        let is_silent = self.master_silence(row) >= row.election_timeout.duration();
         let is_closed = master.is_some_and(|master| master.connection.is_none());
         slave.seen_epoch == row.epoch
             && match slave.activity {
@@ -543,15 +562,16 @@ impl<'a> GroupView<'a> {
         }
     }
 
-    /// The row after an election. Members that may be behind the winner leave the in-sync set.
+    /// The row after an election.
     fn elect(&self, winner: &MemberReport, reason: ElectionReason, now_ms: i64) -> GroupState {
         let reports = || self.sessions.members.values().map(|member| &member.report);
         let epochs = reports().map(|report| report.seen_epoch.max(report.last_epoch));
         let versions = reports().map(|report| report.seen_version);
-        let mut in_sync = BTreeSet::from([winner.id]);
+        let (mut in_sync, mut leaving) = (BTreeSet::from([winner.id]), BTreeSet::new());
         if let Some(row) = self.row().filter(|_| reason.is_clean()) {
-            let stays = |report: &&MemberReport| is_eligible(row, report);
-            in_sync.extend(self.alive().filter(stays).map(|report| report.id));
+            let stays = |id: &MemberId| self.alive().any(|r| r.id == *id && is_eligible(row, r));
+            in_sync.extend(&row.in_sync);
+            leaving.extend(row.in_sync.iter().filter(|id| !stays(id)));
         }
         let mut members = self.stored.map(|r| r.members.clone()).unwrap_or_default();
         members.extend(self.alive().map(|r| (r.id, r.addresses.clone())));
@@ -565,6 +585,7 @@ impl<'a> GroupView<'a> {
             master_session: winner.session,
             election_timeout: winner.election_timeout,
             in_sync,
+            leaving,
             members,
             election: Election {
                 reason,
@@ -584,13 +605,21 @@ impl<'a> GroupView<'a> {
             let is_member = |id: &MemberId| next.members.contains_key(id);
             let proposed = proposal.iter().copied().filter(is_member);
             next.in_sync = proposed.chain([row.master]).collect();
+            next.leaving.clear();
         }
-        // A group that was made smaller must not wait for its former members after a power cut.
-        if master.is_some_and(|master| next.members.len() > master.replicas.max(1)) {
+        // After a power cut, a group must not wait for members that were removed or replaced.
+        let replicas = master.map(|master| master.replicas.max(1));
+        if let Some(replicas) = replicas.filter(|replicas| next.members.len() > *replicas) {
             let is_alive = |id: &MemberId| self.alive().any(|report| report.id == *id);
             let is_surplus = |id: &MemberId| !next.in_sync.contains(id) && !is_alive(id);
-            let last = next.members.last_key_value().map(|(id, _)| *id);
-            if let Some(id) = last.filter(is_surplus) {
+            let mut ids = next.members.keys().copied();
+            // Until the set is complete, only the last member can be told from one that is down.
+            let surplus = if next.in_sync.len() >= replicas {
+                ids.rfind(is_surplus)
+            } else {
+                ids.next_back().filter(is_surplus)
+            };
+            if let Some(id) = surplus {
                 next.members.remove(&id);
             }
         }
@@ -610,6 +639,19 @@ impl<'a> GroupView<'a> {
             .filter(|r| !master.may_lead || requested == Some(r.id))
             .max_by_key(|r| (requested == Some(r.id), self.log_rank(r)))?;
         Some(best.id)
+    }
+
+    /// Whether members may still be looking for this leader.
+    fn is_listening(&self, row: &GroupState) -> bool {
+        self.now.saturating_sub(self.leads_since) < row.election_timeout.duration()
+    }
+
+    fn has_candidate(&self, row: &GroupState) -> bool {
+        let mut slaves = row.in_sync.iter().filter(|id| **id != row.master);
+        slaves.any(|id| match self.sessions.members.get(id) {
+            Some(slave) => slave.is_alive(self.now) && slave.report.may_lead,
+            None => self.is_listening(row),
+        })
     }
 
     fn estimated_loss(&self, report: &MemberReport) -> EstimatedLoss {
@@ -635,9 +677,7 @@ impl<'a> GroupView<'a> {
             ));
         };
         let is_unheard = !self.sessions.members.contains_key(&row.master);
-        let is_listening =
-            self.now.saturating_sub(self.leads_since) < row.election_timeout.duration();
-        if self.master(row).is_some() || is_unheard && is_listening {
+        if self.master(row).is_some() || is_unheard && self.is_listening(row) {
             return None;
         }
         let master = row.master;

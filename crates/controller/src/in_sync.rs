@@ -95,6 +95,11 @@ impl InSyncTracker {
         }
     }
 
+    /// Lets the next proposal leave this slave out, unless it connects first.
+    pub(crate) fn give_up(&mut self, member: MemberId) {
+        self.slaves.insert(member, SlaveProgress::default());
+    }
+
     pub(crate) fn proposal(&self) -> Option<&BTreeSet<MemberId>> {
         self.proposal.as_ref()
     }
@@ -205,6 +210,13 @@ impl InSyncTracker {
         let wanted: BTreeSet<_> = wanted.map(|(id, _)| *id).chain([self.master]).collect();
         self.proposal = (wanted != self.committed).then_some(wanted);
         self.proposal.is_some()
+    }
+
+    /// Whether an awaited slave is lost, and the lease ended more than an election timeout ago.
+    pub(crate) fn is_isolated(&mut self, now: Duration) -> bool {
+        let timeout = self.election_timeout.duration();
+        let has_lost_slave = self.awaited().any(|slave| !slave.is_within(timeout, now));
+        has_lost_slave && (self.marks(1).lease_until).is_some_and(|end| end + timeout < now)
     }
 
     /// The current marks. `required` is the least number of in-sync members, with the master.

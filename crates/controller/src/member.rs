@@ -28,6 +28,8 @@ pub struct StoredMemberState {
     pub is_trusted: bool,
     /// The number of members in the last state of the group that it has seen.
     pub members: usize,
+    /// The version of that state. It shows when the name servers have got older volumes.
+    pub seen_version: u64,
 }
 
 /// What a member must do.
@@ -57,6 +59,8 @@ pub struct GroupMember {
     master_heard_at: Duration,
     /// The controller may have a report that the master is lost, and may act on it.
     has_reported_loss: bool,
+    /// When the controller last said that it does not hear the master.
+    master_cut_off_at: Option<Duration>,
     tracker: Option<InSyncTracker>,
 }
 
@@ -73,11 +77,12 @@ impl GroupMember {
             problem: None,
             master_heard_at: Duration::ZERO,
             has_reported_loss: false,
+            master_cut_off_at: None,
             tracker: None,
         }
     }
 
-    /// Its id; 0 until the controller has chosen one.
+    /// Its id; 0 until the group has a state that lists it.
     pub fn id(&self) -> MemberId {
         self.report.id
     }
@@ -158,7 +163,7 @@ impl GroupMember {
             is_trusted: self.stored.is_trusted,
             may_lead,
             seen_epoch: state.map_or(self.epochs.highest(), |state| state.epoch),
-            seen_version: state.map_or(0, |state| state.version),
+            seen_version: self.stored.seen_version,
             proposal: (self.tracker.as_ref()).and_then(|tracker| tracker.proposal().cloned()),
             ..std::mem::take(&mut self.report)
         };
@@ -175,11 +180,12 @@ impl GroupMember {
     ) {
         use MemberActivity::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
         self.has_reported_loss = matches!(sent.activity, MasterRefused | MasterSilent);
-        (self.report.id, self.problem) = (response.id, response.problem);
-        self.successor = None;
+        (self.successor, self.problem) = (None, response.problem);
+        self.master_cut_off_at = response.is_master_cut_off.then_some(now);
         let Some(state) = response.state else {
             return;
         };
+        self.report.id = response.id;
         let is_elected = state.master == self.id() && state.master_session == self.report.session;
         let is_other_log = self.stored.log_id.is_some_and(|own| own != state.log_id);
         if is_other_log && sent.end > 0 || state.epoch < self.epochs.highest() {
@@ -212,8 +218,26 @@ impl GroupMember {
             }
         }
         self.successor = response.successor.filter(|_| is_elected);
-        self.stored.members = state.members.len();
+        (self.stored.members, self.stored.seen_version) = (state.members.len(), state.version);
         self.state = Some(state);
+    }
+
+    /// Takes the state that another member has seen, if it has a later epoch with another master.
+    /// A member without the controller can then still follow, and forward its clients.
+    pub fn learn(&mut self, state: GroupState, now: Duration) {
+        let is_later =
+            |known: &GroupState| known.log_id == state.log_id && known.epoch < state.epoch;
+        if self.state().is_some_and(is_later) && state.master != self.id() {
+            (self.report.activity, self.master_heard_at) = (MemberActivity::Waiting, now);
+            (self.tracker, self.successor) = (None, None);
+            self.stored.seen_version = state.version;
+            self.state = Some(state);
+        }
+    }
+
+    /// Whether this is a master that can confirm nothing, and may have been replaced.
+    pub fn is_isolated(&mut self, now: Duration) -> bool {
+        (self.tracker.as_mut()).is_some_and(|tracker| tracker.is_isolated(now))
     }
 
     /// What it must do now.
@@ -249,12 +273,10 @@ impl GroupMember {
         if let Some(state) = &self.state
             && self.assignment() == Assignment::Lead(epoch)
         {
-            self.tracker = Some(InSyncTracker::new(
-                self.id(),
-                &state.in_sync,
-                state.election_timeout,
-                now,
-            ));
+            let mut tracker =
+                InSyncTracker::new(self.id(), &state.in_sync, state.election_timeout, now);
+            state.leaving.iter().for_each(|id| tracker.give_up(*id));
+            self.tracker = Some(tracker);
         }
     }
 
@@ -328,9 +350,26 @@ impl GroupMember {
         self.state().is_some_and(is_current)
     }
 
+    /// Whether the master counts as silent for lack of the controller. Its lease then runs out.
+    fn has_given_up_master(&self, now: Duration) -> bool {
+        let timeout = self.election_timeout().duration();
+        self.master_cut_off_at.is_some_and(|at| now < at + timeout)
+    }
+
+    /// Notes that the master of this epoch has answered a request, so that a slave that cannot copy
+    /// its log does not take it for lost.
+    pub fn master_answered(&mut self, epoch: u64, now: Duration) {
+        if self.follows(epoch) && !self.has_given_up_master(now) {
+            (self.report.activity, self.master_heard_at) = (MemberActivity::Waiting, now);
+        }
+    }
+
     /// Notes a heartbeat of the master of this epoch. Returns whether the slave may confirm it,
     /// which extends the master's lease.
     pub fn master_heard(&mut self, epoch: u64, now: Duration) -> bool {
+        if self.has_given_up_master(now) {
+            return false;
+        }
         if self.follows(epoch) {
             (self.report.activity, self.master_heard_at) = (MemberActivity::Following, now);
         }

@@ -132,6 +132,9 @@ pub struct GroupState {
     pub election_timeout: ElectionTimeout,
     /// The members for which the master waits, including itself. Only these are elected.
     pub in_sync: BTreeSet<MemberId>,
+    /// Those of them that were gone or not trusted at the election. They stay until the master has
+    /// begun its epoch and proposes a set without them, because it may fail to begin.
+    pub leaving: BTreeSet<MemberId>,
     /// All members.
     pub members: BTreeMap<MemberId, MemberAddresses>,
     /// The election that began this epoch.
@@ -207,6 +210,10 @@ pub struct MemberHeartbeatResponse {
     pub state: Option<GroupState>,
     /// The master shall resign, so that this member can be elected.
     pub successor: Option<MemberId>,
+    /// An in-sync slave may soon be able to succeed the master, so one that stops shall wait.
+    pub has_candidate: bool,
+    /// The master has not reached the controller for long, so its slaves shall give it up.
+    pub is_master_cut_off: bool,
     /// As [`GroupStatus::problem`].
     pub problem: Option<String>,
 }

@@ -165,6 +165,7 @@ mod tests {
 
     fn creation(group: &str, cluster: String) -> GroupChange {
         let state = GroupState {
+            leaving: Default::default(),
             cluster,
             group: group.to_owned(),
             version: 1,

@@ -53,6 +53,8 @@ pub struct NamesrvRegistrationState {
     pub settled: AtomicU64,
     /// Notifies when `settled` has changed.
     pub moved: Notify,
+    /// Tells a former master that stops to wait no longer for its successor.
+    pub grace_period_ended: Notify,
     /// The last error, while there is one.
     pub last_error: Mutex<Option<String>>,
 }

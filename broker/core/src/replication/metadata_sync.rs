@@ -1,8 +1,9 @@
 //! The state of a slave's copies of its master's metadata, for requests and registrations.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use remoting::Connection;
 use runtime::sync::Mutex;
@@ -24,6 +25,11 @@ pub struct MetadataSyncState {
     /// The connection of the master's last response.
     connection: Mutex<Option<Arc<Connection>>>,
     answers: AtomicBool,
+    is_filling: AtomicBool,
+    /// The oldest file of the log, while retention waits for the master to copy what waits in it.
+    pub blocked_file: Mutex<Option<Range<u64>>>,
+    /// The master needs nothing below this position any more.
+    pub released_until: AtomicU64,
     /// When all metadata was last copied, in ms since 1970; 0 for never.
     copied_ms: AtomicI64,
 }
@@ -54,6 +60,17 @@ impl MetadataSyncState {
                 }
             }
         }
+    }
+
+    /// Whether this copy has not caught up since it started or was emptied, so that its offsets may
+    /// be far older than those that clients have seen.
+    pub fn is_filling(&self) -> bool {
+        self.is_filling.load(Ordering::Acquire)
+    }
+
+    /// See [`Self::is_filling`].
+    pub fn set_filling(&self, is_filling: bool) {
+        self.is_filling.store(is_filling, Ordering::Release);
     }
 
     /// Whether the master has answered the last request and the connection is still open.

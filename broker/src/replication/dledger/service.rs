@@ -56,6 +56,9 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after the return of a member until the leader registers again. A member that comes back may
 /// have registered itself as master, and a 4.x name server accepts that.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
+/// A leader that no name server lists tries so often, in this interval, before it hands over.
+const REGISTRATION_ATTEMPTS: u32 = 3;
+const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type RaftDriverReplySender<T> = mpsc::Sender<T>;
 
@@ -471,6 +474,46 @@ impl DLedgerHandle {
         }
     }
 
+    /// Hands the leadership to a member that a name server lists, while none lists this leader.
+    pub(crate) async fn watch_registration(&self, broker: &BrokerState) {
+        let mut attempts = 0;
+        loop {
+            tokio::time::sleep(REGISTRATION_CHECK_INTERVAL).await;
+            let Some(successor) = self.registered_successor(broker).await else {
+                attempts = 0;
+                continue;
+            };
+            // A name server that has just come back may only have heard of the other one first.
+            broker.node.registrar.register_all();
+            attempts += 1;
+            if attempts > REGISTRATION_ATTEMPTS {
+                tracing::warn!("this leader reaches no name server, and hands over");
+                (self.inbox).push(RaftDriverEvent::Transfer(
+                    Some(successor),
+                    mpsc::channel().0,
+                ));
+                attempts = 0;
+            }
+        }
+    }
+
+    async fn registered_successor(&self, broker: &BrokerState) -> Option<u64> {
+        if !broker.node.is_master() || broker.node.registrar.state().registered() > 0 {
+            return None;
+        }
+        for member in self.status()?.members {
+            if member.voter
+                && member.active
+                && member.fit
+                && let Some(address) = self.peers.address(member.id)
+                && crate::replication::ha::peer::is_registered(broker, &address).await
+            {
+                return Some(member.id);
+            }
+        }
+        None
+    }
+
     /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
     /// transfers the leadership so that the others need no election. Blocks until that is done or
     /// `limit` has passed.
@@ -669,6 +712,9 @@ impl RaftDriver {
         if let Some(index) = out.anew {
             self.to_apply.clear();
             self.tables.reset(index);
+            if let Some(broker) = self.broker.upgrade() {
+                broker.metadata_sync.set_filling(true);
+            }
         }
         if !out.tables.is_empty() {
             let log = self.member.log();

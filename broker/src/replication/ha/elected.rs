@@ -292,6 +292,7 @@ impl AssignmentTask<'_> {
         let (node, failover) = (self.node, self.failover);
         let broker = &node.broker;
         slave::check_identity(node, address, info)?;
+        (failover.member()).master_answered(info.epochs.highest(), failover.now());
         let priority = store::DiskReservePriority::Essential;
         let has_room = broker.store.check_writable(priority, || 0);
         has_room.map_err(|reason| reason.to_string())?;

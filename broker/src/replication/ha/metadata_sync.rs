@@ -10,7 +10,9 @@
 //! master's main port; when it closes, the slave knows at once that its master is gone.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use admin::AdminClient;
@@ -27,6 +29,7 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::{LogThrottle, RemotingClient};
+use store::DiskReservePriority;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -70,6 +73,8 @@ const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
 /// How long a round waits until this log has what the master's had at its beginning.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval in which a slave asks for the release of its oldest file.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many failed rounds the slave asks the name servers again for its master.
 const FAILURES_BEFORE_LOOKUP: u32 = 3;
 /// Limit of offsets that are sent to the master in one round; the rest follows in the next round.
@@ -86,13 +91,59 @@ pub(crate) fn start(
         runtime.block_on(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = SlaveSynchronizer::new(broker).run() => {}
+                () = SlaveSynchronizer::new(Arc::clone(&broker)).run() => {}
+                () = send_release_requests(&broker) => {}
             }
         });
     })
 }
 
+/// Lets a slave ask its master to copy what still waits in this file. Returns whether the file may
+/// be deleted without these copies: the master has them, and the disk is too full to take them.
+pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
+    if broker.node.is_master() {
+        return false;
+    }
+    let (store, state) = (&broker.store, &broker.metadata_sync);
+    let largest_append = || store.config().max_message_size + super::slave::READ_BUFFER_BYTES;
+    let room = store.check_writable(DiskReservePriority::Essential, largest_append);
+    let is_released = file.end <= state.released_until.swap(0, Ordering::AcqRel);
+    if is_released && room.is_err() {
+        tracing::warn!(
+            "the disk is full, so a file with waiting messages is deleted: this broker lacks them until it has caught up"
+        );
+        return true;
+    }
+    *state.blocked_file.lock() = Some(file);
+    false
+}
+
+/// Sends these requests, also for a member that has no role yet because it cannot copy anything.
+async fn send_release_requests(broker: &BrokerState) {
+    let (state, client) = (&broker.metadata_sync, broker.node.client());
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        let blocked = state.blocked_file.lock().clone();
+        let blocked = blocked.filter(|file| file.start == broker.store.min_phy_offset());
+        let role = broker.node.role.current();
+        let Some((file, master)) = blocked.zip(role.master.address.as_ref()) else {
+            continue;
+        };
+        let master = peer::main_address(&client, broker, master).await;
+        let request = RemotingCommand::request(peer::HA_RELEASE_FILE).json_body(&file);
+        if let Ok(Some(info)) = peer::fetch_peer_info(&client, &master).await
+            && info.check_group(broker, &master).is_ok()
+            && admin(&client).call(&master, request).await.is_ok()
+        {
+            state.released_until.store(file.end, Ordering::Release);
+            *state.blocked_file.lock() = None;
+        }
+    }
+}
+
 struct SlaveSynchronizer {
+    /// A copy that is filling has caught up at this position.
+    fill_target: Option<u64>,
     broker: Arc<BrokerState>,
     client: RemotingClient,
     /// Address for requests to the master.
@@ -119,6 +170,7 @@ impl SlaveSynchronizer {
             delays: None,
             absent: HashSet::new(),
             knows_no_users: false,
+            fill_target: None,
         }
     }
 
@@ -128,7 +180,7 @@ impl SlaveSynchronizer {
             let role = Arc::clone(&roles.borrow_and_update());
             match &role.master.address {
                 Some(master) if role.role == ReplicaRole::Slave => {
-                    let (broker, master) = (Arc::clone(&self.broker), master.clone());
+                    let master = master.clone();
                     let elsewhere = async {
                         loop {
                             if roles.changed().await.is_err() {
@@ -146,10 +198,8 @@ impl SlaveSynchronizer {
                         () = self.follow(&master) => {}
                         () = elsewhere => roles.mark_changed(),
                     }
-                    broker.metadata_sync.set_master_connection(None);
                     self.client.disconnect(&self.master);
-                    self.seen = None;
-                    self.delays = None;
+                    self.lost();
                 }
                 _ => {}
             }
@@ -204,6 +254,7 @@ impl SlaveSynchronizer {
     }
 
     fn lost(&mut self) {
+        self.fill_target = None;
         self.broker.metadata_sync.set_master_connection(None);
         self.seen = None;
         self.delays = None;
@@ -264,6 +315,8 @@ impl SlaveSynchronizer {
     async fn may_copy(&self, master: &str) -> Result<Option<HaPeerInfo>, String> {
         let broker = &self.broker;
         let info = peer::fetch_peer_info(&self.client, master).await?;
+        info.iter()
+            .try_for_each(|info| info.check_group(broker, master))?;
         if info.as_ref().is_some_and(HaPeerInfo::is_undecided) {
             return Err(format!("{master} does not serve as master yet"));
         }
@@ -290,8 +343,8 @@ impl SlaveSynchronizer {
             self.absent.clear();
             self.users(master).await?;
         }
-        let follows_log = match info.filter(HaPeerInfo::logs_state) {
-            Some(info) => self.follow_state_log(master, &info).await?,
+        let follows_log = match info.as_ref().filter(|info| info.logs_state()) {
+            Some(info) => self.follow_state_log(master, info).await?,
             None => false,
         };
         if !follows_log {
@@ -304,7 +357,39 @@ impl SlaveSynchronizer {
         let connection = self.client.connection(master).await;
         broker.metadata_sync.set_master_connection(connection.ok());
         broker.metadata_sync.record_sync(broker.node.clock.now_ms());
+        match info {
+            Some(info) if !info.is_slave() => {
+                self.end_filling(info.confirmed).await;
+            }
+            Some(_) => {}
+            None => broker.metadata_sync.set_filling(false),
+        }
         Ok(())
+    }
+
+    /// Under load this log is always slightly behind, so the first target stays.
+    async fn end_filling(&mut self, master_confirmed: u64) {
+        if !self.broker.metadata_sync.is_filling() {
+            return;
+        }
+        let target = *self.fill_target.get_or_insert(master_confirmed);
+        if self.has_caught_up(target).await {
+            self.broker.state_log.tick();
+            self.broker.metadata_sync.set_filling(false);
+            self.fill_target = None;
+        }
+    }
+
+    /// Waits a moment for this log to be visible up to `position`.
+    async fn has_caught_up(&self, position: u64) -> bool {
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        while self.broker.store.confirm_offset() < position {
+            if Instant::now() >= until {
+                return false;
+            }
+            tokio::time::sleep(COMPARISON_PAUSE).await;
+        }
+        true
     }
 
     /// The master's topics, if their version differs from that of this slave.
@@ -376,12 +461,8 @@ impl SlaveSynchronizer {
         }
         // An older part of the log may lack what the master took from this slave, or a reset that
         // ends a commit.
-        let until = Instant::now() + CATCH_UP_TIMEOUT;
-        while broker.store.confirm_offset() < info.confirmed {
-            if Instant::now() >= until {
-                return Ok(true);
-            }
-            tokio::time::sleep(COMPARISON_PAUSE).await;
+        if !self.has_caught_up(info.confirmed).await {
+            return Ok(true);
         }
         if !broker.state_log.attach() {
             return Ok(false);

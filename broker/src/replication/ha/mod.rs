@@ -134,7 +134,7 @@ impl HaService {
             let _ = thread.join();
         }
         if let Some(failover) = &self.failover {
-            failover.distrust_if_async_slave();
+            failover.distrust_if_slave();
         }
     }
 }

@@ -24,6 +24,8 @@ pub(crate) const HA_CHECKSUMS: i32 = 21_002;
 /// Tells a slave that the sender is its master. The slave cannot learn it from a name server,
 /// because the master is not registered yet.
 pub(crate) const HA_FOLLOW: i32 = 21_003;
+/// Asks a master to copy what waits in a file of its log to the end, so that a slave can delete it.
+pub(crate) const HA_RELEASE_FILE: i32 = 21_005;
 
 /// Feature bit: the broker begins the stream exactly where it is asked to, and compares logs.
 const FEATURE_EXACT_START: u64 = 1;
@@ -62,6 +64,8 @@ pub(super) struct HaPeerInfo {
     pub(super) confirmed: u64,
     /// The epochs of its log, if it is an elected master that accepts slaves.
     pub(super) epochs: EpochList,
+    /// Whether a name server lists it.
+    is_registered: bool,
 }
 
 impl HaPeerInfo {
@@ -99,7 +103,20 @@ impl HaPeerInfo {
             written,
             confirmed,
             epochs: epochs.unwrap_or_default(),
+            is_registered: broker.node.registrar.state().registered() > 0,
         }
+    }
+
+    /// Fails if the broker at this address belongs to another group.
+    pub(super) fn check_group(&self, broker: &BrokerState, address: &str) -> Result<(), String> {
+        let own = &broker.node.settings.raw;
+        if self.broker_name != own.broker_name || self.cluster_name != own.broker_cluster_name {
+            return Err(format!(
+                "{address} is {} of {}, not the master of {} of {}",
+                self.broker_name, self.cluster_name, own.broker_name, own.broker_cluster_name
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn is_undecided(&self) -> bool {
@@ -156,9 +173,7 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
         }
     };
-    let own = &broker.node.settings.raw;
-    let same_group =
-        master.broker_name == own.broker_name && master.cluster_name == own.broker_cluster_name;
+    let same_group = master.check_group(broker, &master.address).is_ok();
     if same_group && !broker.node.elects_master() && !broker.ha_client.status().connected {
         Leadership::of(broker).update_master(|known| {
             *known = MasterAddress {
@@ -299,6 +314,37 @@ pub(super) async fn fetch_peer_info(
     address: &str,
 ) -> Result<Option<HaPeerInfo>, String> {
     ask(client, address, RemotingCommand::request(HA_PEER_INFO)).await
+}
+
+/// Fails if the broker at this address says that it belongs to another group.
+pub(crate) async fn check_group(broker: &BrokerState, address: &str) -> Result<(), String> {
+    let info = fetch_peer_info(&broker.masters, address).await;
+    (info.ok().flatten()).map_or(Ok(()), |info| info.check_group(broker, address))
+}
+
+/// Whether a name server lists the member at this address.
+pub(crate) async fn is_registered(broker: &BrokerState, address: &str) -> bool {
+    let info = fetch_peer_info(&broker.masters, address).await;
+    info.ok().flatten().is_some_and(|info| info.is_registered)
+}
+
+/// Serves HA_RELEASE_FILE, whose body is the range of the file. It succeeds when the copies are
+/// confirmed. May block.
+pub(crate) fn release_file(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RemotingCommand {
+    let store = &broker.store;
+    let is_released = serde_json::from_slice(&request.body).is_ok_and(|file: Range<u64>| {
+        broker.node.is_master()
+            && file.end <= store.confirm_offset()
+            && (file.end <= store.min_phy_offset() || store.ask_deletion_guard(file))
+    });
+    if is_released {
+        RemotingCommand::response(response_code::SUCCESS)
+    } else {
+        RemotingCommand::error(response_code::SYSTEM_BUSY, "the file is still needed")
+    }
 }
 
 /// Asks a master. The request contains this slave's addresses, so that a master that is not serving

@@ -31,7 +31,7 @@ const MAIN_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval in which a slave asks for the end of its master's log, to know how far it is behind.
 const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the read buffer.
-const READ_BUFFER_BYTES: usize = 256 << 10;
+pub(super) const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Limit of the wait for a write or flush before a connection is opened.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before the next attempt when the store accepts nothing.
@@ -263,13 +263,7 @@ pub(super) fn check_identity(
     address: &str,
     info: &HaPeerInfo,
 ) -> Result<(), String> {
-    let own = &node.broker.node.settings.raw;
-    if info.broker_name != own.broker_name || info.cluster_name != own.broker_cluster_name {
-        return Err(format!(
-            "{address} is {} of {}, not the master of {} of {}",
-            info.broker_name, info.cluster_name, own.broker_name, own.broker_cluster_name
-        ));
-    }
+    info.check_group(&node.broker, address)?;
     let size = node.broker.store.segment_size();
     if info.segment_size != size {
         return Err(sizes_differ(address, info.segment_size, size));

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -99,6 +100,14 @@ impl MessageStore {
         self.delete_now.store(true, Ordering::Release);
     }
 
+    /// Whether the guard of [`Self::set_deletion_guard`] lets this part of the log go. May block.
+    pub fn ask_deletion_guard(&self, file: Range<u64>) -> bool {
+        match self.deletion_guard.get() {
+            Some(guard) => guard(file),
+            None => !self.config.requires_deletion_guard,
+        }
+    }
+
     pub(crate) fn retention_round(&self) {
         if self.poisoned().is_some() {
             return;
@@ -176,11 +185,7 @@ impl MessageStore {
                 break;
             };
             let first = self.log.min();
-            let may_go = match self.deletion_guard.get() {
-                Some(guard) => guard(first..first + self.log.size()),
-                None => !self.config.requires_deletion_guard,
-            };
-            if !may_go {
+            if !self.ask_deletion_guard(first..first + self.log.size()) {
                 break;
             }
             if deleted > 0 {

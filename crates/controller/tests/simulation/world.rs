@@ -71,6 +71,7 @@ pub(crate) struct Process {
     assignment: Assignment,
     /// It has appended, or may append, in its epoch.
     is_serving: bool,
+    wants_heartbeat: bool,
     pub(crate) is_frozen: bool,
     pub(crate) may_lead: bool,
     /// Positions of messages whose sends wait.
@@ -218,6 +219,7 @@ impl World {
             heartbeat: None,
             assignment: Assignment::Wait,
             is_serving: false,
+            wants_heartbeat: false,
             is_frozen: false,
             may_lead: true,
             pending: VecDeque::new(),
@@ -357,6 +359,11 @@ impl World {
                 let mut process = self.processes[at].take().unwrap();
                 self.send_heartbeat(at, &mut process);
                 self.act(at, &mut process);
+                // A broker reports a new proposal without waiting for its interval.
+                if std::mem::take(&mut process.wants_heartbeat) {
+                    self.send_heartbeat(at, &mut process);
+                    self.act(at, &mut process);
+                }
                 self.processes[at] = Some(process);
             }
         }
@@ -461,7 +468,7 @@ impl World {
                 tracker.disconnect(stream.connection);
             }
         }
-        tracker.review(now, || end);
+        process.wants_heartbeat = tracker.review(now, || end);
         let marks = tracker.marks(mode.required);
         process.is_serving |= marks.confirm >= start;
         let log = &mut self.volumes[at].log;

@@ -3,18 +3,24 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use admin::AdminClient;
 use broker_core::node::BrokerLifecyclePhase;
 use controller::HEARTBEAT_INTERVAL;
 use protocol::controller::{MemberHeartbeatResponse, MemberReport};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, LogThrottle};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Failover;
 use crate::replication::log_health::{CommitLogCapacityMonitor, CommitLogHealthSample};
 
 /// Shorter outages are not logged: the name servers elect their leader in less.
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
+/// A master that stops waits this long for name servers that elect their own leader.
+const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
+/// Interval and time limit of the questions to other members.
+const PEER_INTERVAL: Duration = Duration::from_millis(250);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends heartbeats until the broker stops: in intervals, and at once after an event.
 pub(super) async fn run(failover: &Failover) {
@@ -36,7 +42,7 @@ pub(super) async fn run(failover: &Failover) {
                 if let Some(after) = log_throttle.record_success(Instant::now()) {
                     tracing::info!(?after, "the controller answers again");
                 }
-                let keeps_master = !may_lead && response.successor.is_none();
+                let keeps_master = !may_lead && !response.has_candidate;
                 (failover.member()).accept(&report, response, sent_at, answered_at);
                 failover.shared().set_controller_contact(Ok(answered_at));
                 failover
@@ -50,13 +56,34 @@ pub(super) async fn run(failover: &Failover) {
                     tracing::warn!(reason, "no master can be elected without the controller");
                 }
                 failover.shared().set_controller_contact(Err(reason));
+                let is_lost = clock.monotonic() - answered_at >= CONTROLLER_ELECTION_LIMIT;
                 failover
                     .has_no_successor
-                    .store(!may_lead, Ordering::Release);
+                    .store(!may_lead && is_lost, Ordering::Release);
             }
         }
         failover.refresh();
         let _ = timeout(HEARTBEAT_INTERVAL, failover.wants_heartbeat.notified()).await;
+    }
+}
+
+/// While the controller does not answer, asks the other members whether it has elected a master.
+pub(super) async fn ask_peers(failover: &Failover) {
+    let admin = AdminClient::new(failover.client.clone(), "").with_timeout(PEER_TIMEOUT);
+    loop {
+        sleep(PEER_INTERVAL).await;
+        if failover.shared().controller_error(failover.now()).is_none() {
+            continue;
+        }
+        let own = failover.member().id();
+        let members = failover.member().state().map(|state| state.members.clone());
+        for (_, peer) in members.iter().flatten().filter(|(id, _)| **id != own) {
+            let status = admin.failover_status(&peer.for_brokers).await;
+            if let Some(state) = status.ok().and_then(|status| status.state) {
+                failover.member().learn(state, failover.now());
+            }
+            failover.refresh();
+        }
     }
 }
 

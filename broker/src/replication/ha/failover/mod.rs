@@ -116,7 +116,7 @@ impl Failover {
                 sleep(HEARTBEAT_INTERVAL).await;
             }
         };
-        tokio::join!(heartbeat::run(self), save);
+        tokio::join!(heartbeat::run(self), heartbeat::ask_peers(self), save);
     }
 
     /// Sends the next heartbeat without waiting for its interval.
@@ -173,16 +173,16 @@ impl Failover {
     /// elected until it has them again.
     pub(super) async fn distrust(&self) -> Result<(), String> {
         self.member().distrust();
+        self.broker.metadata_sync.set_filling(true);
         self.report_now();
         self.save().await
     }
 
-    /// When replication has ended for good. An asynchronous master goes on acknowledging messages,
-    /// and without the controller it cannot take this slave out of the in-sync set. So the slave
-    /// must catch up again before it is elected. Blocks.
-    pub(super) fn distrust_if_async_slave(&self) {
-        let is_following = self.member().last_report().activity == MemberActivity::Following;
-        if !is_following || is_synchronous(&self.broker.node.config()) {
+    /// When replication has ended for good. The master goes on without this slave, and the
+    /// controller may miss that, or forget it with its volumes. So the slave must catch up again
+    /// before it is elected. Blocks.
+    pub(super) fn distrust_if_slave(&self) {
+        if self.member().last_report().activity != MemberActivity::Following {
             return;
         }
         self.member().distrust();
@@ -262,7 +262,9 @@ impl Failover {
         let (result, marks) = {
             let mut member = self.member();
             let slaves = member.tracker(epoch)?;
-            (change(slaves), slaves.marks(required_replicas(&config)))
+            let (result, mut marks) = (change(slaves), slaves.marks(required_replicas(&config)));
+            marks.has_enough &= !member.is_isolated(self.now());
+            (result, marks)
         };
         let is_leased = marks.has_enough && !is_synchronous(&config);
         let lease = marks.lease_until.filter(|_| is_leased);
