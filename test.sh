@@ -108,6 +108,11 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   return "$code"
 }
 
+clusters() { # optimized, because that runs them about eight times as fast
+  local run=(cargo test --locked --profile simulation -p broker --test simulation --)
+  SIMULATION_SEEDS=0..500 "${run[@]}" every_history && SIMULATION_SEEDS=0..24 "${run[@]}" --skip every_history
+}
+
 triple=$(uname -m)-unknown-linux-gnu
 static() { # static binaries, which run in an empty image
   RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"
@@ -148,6 +153,7 @@ for stage in "${stages[@]}"; do
       failed_before=${#failed[@]}
       step "format" cargo fmt --all --check
       step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
+      step "clippy without the simulation" cargo clippy -p runtime --features tokio --locked -- -D warnings
       step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
       if command -v promtool apt-get >/dev/null; then step "alert rules" tests/alerts/run.sh # one of the two is enough
       else skip "alert rules" "no promtool on this machine"; fi
@@ -160,6 +166,7 @@ for stage in "${stages[@]}"; do
       step "examples in the documentation" cargo test --workspace --locked --doc ;;
     seeds)
       step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history
+      step "more histories of clusters" clusters
       step "more histories of the operator" env SIMULATION_SEEDS=7..42 cargo test --workspace --locked --lib the_six_rules ;;
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored

@@ -1,0 +1,236 @@
+//! Compares a cluster without faults with the ledger. An `Err` may pass with time; a panic is final.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
+
+use crate::client::{Clients, consumer_group, message_id};
+use crate::ledger::{Ledger, MessageId, QUEUES, Queue, ResourceKind, SendOutcome, TOPIC};
+use crate::topology::{Mode, group_name};
+
+const PULL_BATCH: i32 = 1_024;
+
+/// What a member shows.
+#[derive(Debug, Default, PartialEq)]
+struct ReplicaContent {
+    queues: BTreeMap<Queue, Vec<MessageId>>,
+    offset: Option<i64>,
+    resources: BTreeSet<(ResourceKind, String)>,
+}
+
+/// The master's address, if all members are in sync and every name server lists them.
+pub(crate) async fn settled_master(
+    clients: &Clients,
+    group: u8,
+    members: &[String],
+) -> Result<String> {
+    let admin = &clients.admin;
+    let mut masters = BTreeSet::new();
+    for address in members {
+        let is_master = match clients.topology.mode {
+            Mode::DLedger => {
+                let status = admin.dledger_status(address).await?;
+                let is_leader = status.state == protocol::body::DLedgerState::Leader;
+                let mut all = status.members.iter();
+                let is_complete = all.all(|m| m.sure && m.recently_active);
+                ensure!(is_complete || !is_leader, "not in sync: {status:?}");
+                is_leader
+            }
+            mode if mode.has_controller() => {
+                let status = admin.failover_status(address).await?;
+                ensure!(
+                    status.problem.is_none(),
+                    "{:?} at {address}",
+                    status.problem
+                );
+                let in_sync = status.state.as_ref().map_or(0, |state| state.in_sync.len());
+                let is_eligible = status.report.is_trusted && status.report.may_lead;
+                let is_complete = in_sync == members.len() && status.has_controller;
+                ensure!(is_eligible && is_complete, "not in sync: {status:?}");
+                let listed = status.state.map_or(0, |state| state.members.len());
+                ensure!(
+                    listed == members.len(),
+                    "an election would wait for a former member"
+                );
+                status.is_master
+            }
+            _ => {
+                let status = admin.ha_status(address).await?;
+                let is_complete = status.in_sync_slave_nums as usize == members.len() - 1;
+                ensure!(is_complete || !status.master, "not in sync: {status:?}");
+                status.master
+            }
+        };
+        masters.extend(is_master.then_some(address));
+    }
+    ensure!(masters.len() == 1, "the masters are {masters:?}");
+    let master = masters.pop_first().unwrap();
+    for name_server in admin.name_server_addresses().await? {
+        let table = admin.cluster_info_of(&name_server.to_string()).await?;
+        let listed = table.broker_addr_table.get(&group_name(group));
+        let listed = &listed.context("not registered")?.broker_addrs;
+        let has_all = members.iter().all(|m| listed.values().any(|one| one == m));
+        ensure!(
+            has_all && listed.get(&0) == Some(master),
+            "a wrong route: {listed:?} at {name_server}"
+        );
+    }
+    Ok(master.clone())
+}
+
+async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<ReplicaContent> {
+    let (admin, mut content) = (&clients.admin, ReplicaContent::default());
+    for (topic, queue_id) in QUEUES {
+        let queue = content.queues.entry((topic, queue_id)).or_default();
+        loop {
+            let pull = admin.pull(address, topic, queue_id, queue.len() as i64, PULL_BATCH);
+            let (messages, header) = pull.await?;
+            for message in &messages {
+                assert_eq!(
+                    message.queue_offset,
+                    queue.len() as i64,
+                    "a queue has a gap"
+                );
+                queue.push(message_id(message));
+            }
+            if messages.is_empty() || queue.len() as i64 >= header.max_offset {
+                break;
+            }
+        }
+    }
+    // Unlike the question for one offset, this is never forwarded.
+    let request = harness::request(protocol::request_code::GET_ALL_CONSUMER_OFFSET, &[]);
+    let table = harness::json_body(&admin.call(address, request).await?);
+    let offset =
+        |group| table["offsetTable"][format!("{TOPIC}@{}", consumer_group(group))]["0"].as_i64();
+    assert_eq!(
+        offset(1 - group),
+        None,
+        "an offset has reached another broker group"
+    );
+    content.offset = offset(group);
+    let keys = table["offsetTable"].as_object().unwrap().keys();
+    let offsets = keys.map(|key| key.split_once('@').unwrap().1.to_owned());
+    let topics = admin.topic_configs(address).await?.topic_config_table;
+    let groups = admin.subscription_groups(address).await?;
+    let users = admin.users(address, "").await?;
+    let groups = groups.subscription_group_table.into_keys();
+    content.resources = (topics.into_keys().map(|name| (ResourceKind::Topic, name)))
+        .chain(groups.map(|name| (ResourceKind::ConsumerGroup, name)))
+        .chain(offsets.map(|name| (ResourceKind::ClonedOffset, name)))
+        .chain(users.into_iter().map(|u| (ResourceKind::User, u.username)))
+        .filter(|(_, name)| name.starts_with("name-"))
+        .collect();
+    Ok(content)
+}
+
+/// `groups` has the addresses of each group's members.
+pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<()> {
+    for (group, members) in (0..).zip(groups) {
+        settled_master(clients, group, members).await?;
+    }
+    let mut contents = Vec::new();
+    for (group, members) in (0..).zip(groups) {
+        let reads = members.iter().map(|one| read_replica(clients, group, one));
+        let mut replicas = try_join_all(reads).await?;
+        let last = replicas.pop().unwrap();
+        for other in replicas {
+            ensure!(
+                other.queues == last.queues,
+                "members have different messages"
+            );
+            ensure!(
+                other.offset == last.offset,
+                "members have different offsets"
+            );
+            let difference = Vec::from_iter(other.resources.symmetric_difference(&last.resources));
+            ensure!(
+                difference.is_empty(),
+                "only some members have {difference:?}"
+            );
+        }
+        contents.push(last);
+    }
+    let mut ledger = clients.ledger.lock();
+    check_sends(&mut ledger, &contents)?;
+    for (group, content) in (0..).zip(contents) {
+        check_group(&mut ledger, group, content);
+    }
+    Ok(())
+}
+
+fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
+    let mut places = BTreeMap::new();
+    for (group, content) in (0..).zip(contents) {
+        for ids in content.queues.values() {
+            for (offset, &id) in ids.iter().enumerate() {
+                let before = places.insert(id, (group, offset));
+                assert_eq!(before, None, "a message is stored twice: {id}");
+            }
+        }
+    }
+    let (mut last_offsets, mut acknowledged) = (BTreeMap::new(), 0);
+    for (id, send) in ledger.sends.iter_mut().enumerate() {
+        let (group, offset) = places.get(&id).copied().unzip();
+        let is_misdirected = send.group.zip(group).is_some_and(|(a, b)| a != b);
+        assert!(
+            !is_misdirected,
+            "a message has reached another broker group: {id}"
+        );
+        match (&send.outcome, offset) {
+            (SendOutcome::Refused(why), Some(_)) => {
+                panic!("a refused message is stored: {id} {why}")
+            }
+            (SendOutcome::Acknowledged(promised), Some(offset)) => {
+                assert!(
+                    promised.is_none_or(|at| at == offset),
+                    "a message has moved: {id}"
+                );
+                if let Some(connection) = send.connection {
+                    let last = last_offsets.insert((connection, send.queue), offset);
+                    assert!(
+                        last < Some(offset),
+                        "a message has overtaken another one: {id}"
+                    );
+                }
+                acknowledged += 1;
+            }
+            (SendOutcome::Acknowledged(_), None) if ledger.expectations.may_lose_unconfirmed => {
+                send.outcome = SendOutcome::Lost;
+            }
+            (SendOutcome::Acknowledged(promised), None) => {
+                ensure!(
+                    promised.is_some(),
+                    "an acknowledged message has not arrived: {id}"
+                );
+                panic!("an acknowledged message is lost: {id}");
+            }
+            _ => {}
+        }
+    }
+    tracing::info!(acknowledged, stored = places.len(), "audit");
+    Ok(())
+}
+
+fn check_group(ledger: &mut Ledger, group: u8, content: ReplicaContent) {
+    let may_lose_unflushed = ledger.expectations.may_lose_unflushed;
+    let known = ledger.group(group);
+    for ((queue, offset), id) in std::mem::take(&mut known.delivered) {
+        assert!(
+            content.queues[&queue].get(offset) == Some(&id) || may_lose_unflushed,
+            "a message that a consumer has seen is lost: {id}"
+        );
+    }
+    for (queue, ids) in &content.queues {
+        let places = (0..).map(|offset| (*queue, offset));
+        known.delivered.extend(places.zip(ids.iter().copied()));
+    }
+    for (resource, exists) in &known.resources {
+        assert!(
+            content.resources.contains(resource) == *exists,
+            "a change has succeeded without effect: {resource:?}, created: {exists}"
+        );
+    }
+    (known.audited, known.audited_offset) = (content.queues, content.offset);
+}

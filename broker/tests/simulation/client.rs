@@ -1,0 +1,498 @@
+//! The requests of applications and administrators, with the timeouts of stock clients.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin::{AdminClient, MessageExt};
+use bytes::Bytes;
+use grpc::message::{Message, Resource, SendMessageRequest, SendMessageResponse, SystemProperties};
+use harness::{pull_request, request, send_request};
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::rt::TokioIo;
+use prost::Message as _;
+use protocol::{RemotingCommand, json, request_code as code, response_code};
+use remoting::signature::Credentials;
+use remoting::{ClientConfig, InvokeError, RemotingClient};
+use runtime::net::TcpStream;
+use runtime::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::ledger::{Ledger, MessageId, Queue, ResourceKind, SendOutcome, TOPIC, now_ms};
+use crate::topology::{
+    GRPC_PORT, NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, group_name,
+};
+
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const SEND_ATTEMPTS: usize = 3;
+const ROUTE_LIFETIME_MS: u64 = 30_000;
+const LOCK_LIFETIME_MS: u64 = 60_000;
+const POLL_MS: u64 = 1_000;
+const INVISIBLE_MS: &str = "10000";
+/// With the HMAC-SHA1 of this date and [`PASSWORD`].
+const GRPC_DATE: &str = "20261223T120000Z";
+const GRPC_SIGNATURE: &str = "63706562701C078B8FB0404526A5E5AD2900167C";
+
+/// Each broker group has a consumer group of its own, so that a misdirected commit shows.
+pub(crate) fn consumer_group(group: u8) -> String {
+    format!("consumers-of-{group}")
+}
+
+pub(crate) fn message_id(message: &MessageExt) -> MessageId {
+    str::from_utf8(&message.body).unwrap().parse().unwrap()
+}
+
+fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
+    let records = protocol::message::records(&response.body);
+    records.map(|record| (&record.unwrap()).into()).collect()
+}
+
+#[derive(Clone)]
+struct TaskExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for TaskExecutor {
+    fn execute(&self, task: F) {
+        runtime::task::spawn(task);
+    }
+}
+
+/// The address of a broker, which a client may have kept since it was the master's.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) group: u8,
+    pub(crate) address: String,
+}
+
+pub(crate) struct Clients {
+    pub(crate) topology: Topology,
+    pub(crate) ledger: Mutex<Ledger>,
+    pub(crate) admin: AdminClient,
+    producer: RemotingClient,
+    /// A quota delays all requests of a connection.
+    throttled_producer: RemotingClient,
+    consumer: RemotingClient,
+    /// The masters of the last route, and when it expires.
+    route: Mutex<(Vec<String>, u64)>,
+}
+
+impl Clients {
+    pub(crate) fn new(topology: Topology) -> Self {
+        let credentials = Credentials {
+            access_key: USER.to_owned(),
+            secret_key: PASSWORD.to_owned(),
+            security_token: None,
+        };
+        let config = ClientConfig {
+            credentials: topology.authenticates.then(|| Arc::new(credentials)),
+            ..ClientConfig::default()
+        };
+        let client = || RemotingClient::new(config.clone());
+        let admin = AdminClient::new(client(), topology.name_server_list(NAME_SERVER_PORT));
+        Self {
+            topology,
+            ledger: Mutex::default(),
+            admin: admin.with_timeout(REQUEST_TIMEOUT),
+            producer: client(),
+            throttled_producer: client(),
+            consumer: client(),
+            route: Mutex::default(),
+        }
+    }
+
+    /// The response to a consumer, if it is a success.
+    async fn call(&self, target: &Target, request: RemotingCommand) -> Option<RemotingCommand> {
+        let response = (self.consumer).invoke(&target.address, request, REQUEST_TIMEOUT);
+        response.await.ok().filter(RemotingCommand::is_success)
+    }
+
+    fn outcome(&self, response: &Result<RemotingCommand, InvokeError>) -> SendOutcome {
+        let response = match response {
+            Ok(response) => response,
+            Err(error) => return SendOutcome::Unknown(error.to_string()),
+        };
+        // Producers take these for "stored". With fixed roles they promise only one copy.
+        let is_stored = [
+            response_code::FLUSH_DISK_TIMEOUT,
+            response_code::SLAVE_NOT_AVAILABLE,
+            response_code::FLUSH_SLAVE_TIMEOUT,
+        ]
+        .contains(&response.code)
+            && self.topology.mode.elects_master()
+            && !self.ledger.lock().expectations.may_lose_unflushed;
+        let reason = || format!("{} {:?}", response.code, response.remark);
+        if response.is_success() || is_stored {
+            SendOutcome::Acknowledged(response.ext("queueOffset").map(|n| n.parse().unwrap()))
+        } else if response.code == response_code::SERVICE_NOT_AVAILABLE {
+            SendOutcome::Refused(reason())
+        } else {
+            SendOutcome::Unknown(reason())
+        }
+    }
+
+    fn message(id: MessageId, (topic, queue_id): Queue, properties: &str) -> RemotingCommand {
+        let properties = format!("UNIQ_KEY\u{1}{id:032X}\u{2}{properties}");
+        send_request(topic, queue_id, 2, &properties, id.to_string().as_bytes())
+            .with_ext("g", runtime::time::unix_ms().to_string())
+    }
+
+    /// A send of an asynchronous producer, which waits for no earlier response. `None` if it
+    /// cannot connect.
+    pub(crate) async fn send_pipelined(
+        &self,
+        target: &Target,
+        queue: Queue,
+    ) -> Option<SendOutcome> {
+        let producer = match queue.0 {
+            TOPIC => &self.producer,
+            _ => &self.throttled_producer,
+        };
+        let connection = timeout(REQUEST_TIMEOUT, producer.connection(&target.address));
+        let connection = connection.await.ok()?.ok()?;
+        let id = (self.ledger.lock()).begin_send(Some(target.group), queue, Some(connection.id()));
+        let response = connection.invoke(Self::message(id, queue, ""), REQUEST_TIMEOUT);
+        let outcome = self.outcome(&response.await);
+        self.ledger
+            .lock()
+            .end_send(id, &target.address, outcome.clone());
+        Some(outcome)
+    }
+
+    /// Asks for a planned change to this member.
+    pub(crate) async fn promote(&self, target: &Target) -> anyhow::Result<()> {
+        let (admin, name) = (&self.admin, group_name(target.group));
+        if self.topology.mode.has_controller() {
+            let id = admin.failover_status(&target.address).await?.report.id;
+            admin.promote(&name, Some(id), false).await?;
+        } else if let Some(leader) = admin.masters(None).await?.get(&name) {
+            let id = admin.dledger_status(&target.address).await?.self_id;
+            admin.dledger_transfer_leadership(leader, Some(&id)).await?;
+        }
+        Ok(())
+    }
+
+    /// The masters in a name server's route; `None` without a response.
+    pub(crate) async fn masters(&self, name_server: ServerId) -> Option<BTreeMap<String, String>> {
+        let address = format!("{}:{NAME_SERVER_PORT}", name_server.first_ip());
+        let query = request(code::GET_ROUTEINFO_BY_TOPIC, &[("topic", TOPIC)]);
+        let response = self.admin.invoke(&address, query).await.ok()?;
+        let mut masters = BTreeMap::new();
+        if response.is_success() {
+            let route = json::parse(&response.body).unwrap();
+            for group in route["brokerDatas"].as_array().unwrap() {
+                let name = group["brokerName"].as_str().unwrap();
+                let master = group["brokerAddrs"]["0"].as_str();
+                masters.extend(master.map(|master| (name.to_owned(), master.to_owned())));
+            }
+        }
+        let ledger = self.ledger.lock();
+        assert!(
+            masters.len() == usize::from(self.topology.groups)
+                || !ledger.expectations.complete_routes.contains(&name_server),
+            "a planned change has left a route without a master: {name_server:?}"
+        );
+        Some(masters)
+    }
+
+    /// A send of a synchronous producer: by its cached route, and with its retries.
+    pub(crate) async fn send_routed(&self, name_server: ServerId) {
+        if self.route.lock().1 <= now_ms()
+            && let Some(masters) = self.masters(name_server).await
+        {
+            let expires_at = now_ms() + ROUTE_LIFETIME_MS;
+            *self.route.lock() = (masters.into_values().collect(), expires_at);
+        }
+        let (mut masters, started) = (self.route.lock().0.clone(), tokio::time::Instant::now());
+        fastrand::shuffle(&mut masters);
+        for address in masters.iter().cycle().take(SEND_ATTEMPTS) {
+            let id = self.ledger.lock().begin_send(None, (TOPIC, 0), None);
+            let left = REQUEST_TIMEOUT.saturating_sub(started.elapsed());
+            let response = (self.producer).invoke(address, Self::message(id, (TOPIC, 0), ""), left);
+            let outcome = self.outcome(&response.await);
+            let is_done = matches!(outcome, SendOutcome::Acknowledged(_));
+            self.ledger.lock().end_send(id, address, outcome);
+            if is_done || started.elapsed() >= REQUEST_TIMEOUT {
+                return;
+            }
+        }
+    }
+
+    /// Sends a message that enters its queue later. Returns the response if it is a success.
+    pub(crate) async fn send_deferred(
+        &self,
+        target: &Target,
+        properties: &str,
+    ) -> Option<(MessageId, RemotingCommand)> {
+        let id = (self.ledger.lock()).begin_send(Some(target.group), (TOPIC, 0), None);
+        let is_half = properties.starts_with("TRAN_MSG");
+        let message = Self::message(id, (TOPIC, 0), properties)
+            .with_ext("f", if is_half { "4" } else { "0" });
+        let response = (self.producer).invoke(&target.address, message, REQUEST_TIMEOUT);
+        let response = response.await;
+        let outcome = match self.outcome(&response) {
+            SendOutcome::Acknowledged(_) => SendOutcome::Acknowledged(None),
+            other => other,
+        };
+        let mut ledger = self.ledger.lock();
+        ledger.end_send(id, &target.address, outcome);
+        if is_half {
+            ledger.sends[id].outcome = SendOutcome::Refused("not committed".to_owned());
+        }
+        Some((id, response.ok().filter(RemotingCommand::is_success)?))
+    }
+
+    pub(crate) async fn transact(&self, target: &Target, commits: bool) {
+        let half = self.send_deferred(target, "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}");
+        let Some((id, sent)) = half.await else { return };
+        let position = i64::from_str_radix(&sent.ext("msgId").unwrap()[16..], 16).unwrap();
+        let fields = [
+            ("topic", TOPIC),
+            ("producerGroup", "producers"),
+            ("tranStateTableOffset", sent.ext("queueOffset").unwrap()),
+            ("commitLogOffset", &position.to_string()),
+            ("commitOrRollback", if commits { "8" } else { "12" }),
+        ];
+        let ended = self.call(target, request(code::END_TRANSACTION, &fields));
+        let outcome = match ended.await {
+            _ if !commits => return,
+            Some(_) => SendOutcome::Acknowledged(None),
+            None => SendOutcome::Unknown("the commit has failed".to_owned()),
+        };
+        tracing::info!("commit of message {id}: {outcome:?}");
+        self.ledger.lock().sends[id].outcome = outcome;
+    }
+
+    pub(crate) async fn send_over_grpc(&self, target: &Target) {
+        let id = (self.ledger.lock()).begin_send(Some(target.group), (TOPIC, 0), None);
+        let outcome = match timeout(REQUEST_TIMEOUT, self.grpc_send(target, id)).await {
+            Ok(Ok(response)) if response.status.as_ref().unwrap().code == grpc::code::OK => {
+                SendOutcome::Acknowledged(None)
+            }
+            failure => SendOutcome::Unknown(format!("{failure:?}")),
+        };
+        self.ledger.lock().end_send(id, &target.address, outcome);
+    }
+
+    async fn grpc_send(
+        &self,
+        target: &Target,
+        id: MessageId,
+    ) -> Result<SendMessageResponse, Box<dyn std::error::Error>> {
+        let mut address: std::net::SocketAddr = target.address.parse()?;
+        address.set_port(GRPC_PORT);
+        let stream = TokioIo::new(TcpStream::connect(address).await?);
+        let handshake = hyper::client::conn::http2::handshake(TaskExecutor, stream);
+        let (mut sender, connection) = handshake.await?;
+        runtime::task::spawn(connection);
+        let messages = vec![Message {
+            topic: Some(Resource::named(TOPIC)),
+            system_properties: Some(SystemProperties {
+                message_id: format!("01{id:032X}"),
+                ..SystemProperties::default()
+            }),
+            body: id.to_string().into(),
+            ..Message::default()
+        }];
+        let body = SendMessageRequest { messages }.encode_to_vec();
+        let prefix = [&[0][..], &(body.len() as u32).to_be_bytes()].concat();
+        let uri = format!("http://{address}/apache.rocketmq.v2.MessagingService/SendMessage");
+        let authorization = format!(
+            "MQv2-HMAC-SHA1 Credential={USER}, SignedHeaders=x-mq-date-time, Signature={GRPC_SIGNATURE}"
+        );
+        let request = hyper::Request::post(uri)
+            .header("content-type", "application/grpc")
+            .header("x-mq-client-id", "producer")
+            .header("x-mq-date-time", GRPC_DATE)
+            .header("authorization", authorization)
+            .body(Full::new(Bytes::from([&prefix[..], &body].concat())))?;
+        let response = sender.send_request(request).await?;
+        let frame = response.collect().await?.to_bytes();
+        let message = frame.get(prefix.len()..).ok_or("no message")?;
+        Ok(SendMessageResponse::decode(message)?)
+    }
+
+    /// Waits for the messages behind the last one that any consumer has seen.
+    pub(crate) async fn pull(&self, target: &Target, queue: Queue) {
+        let offset = {
+            let mut ledger = self.ledger.lock();
+            let delivered = &ledger.group(target.group).delivered;
+            let last = delivered.range((queue, 0)..(queue, usize::MAX)).next_back();
+            last.map_or(0, |((_, offset), _)| offset + 1)
+        };
+        let pull = pull_request("readers", queue.0, queue.1, offset as i64, "*", POLL_MS);
+        for message in self.call(target, pull).await.iter().flat_map(messages) {
+            let (offset, id) = (message.queue_offset as usize, message_id(&message));
+            self.ledger.lock().deliver(target.group, queue, offset, id);
+        }
+    }
+
+    /// Pops a message of queue 0 and acknowledges it.
+    pub(crate) async fn pop(&self, target: &Target) {
+        let queue = [
+            ("consumerGroup", "poppers"),
+            ("topic", TOPIC),
+            ("queueId", "0"),
+        ];
+        let pop = request(code::POP_MESSAGE, &queue)
+            .with_ext("maxMsgNums", "1")
+            .with_ext("invisibleTime", INVISIBLE_MS)
+            .with_ext("pollTime", POLL_MS.to_string())
+            .with_ext("bornTime", runtime::time::unix_ms().to_string())
+            .with_ext("initMode", "0");
+        let asked_at_ms = now_ms();
+        let Some(popped) = self.call(target, pop).await else {
+            return;
+        };
+        for message in messages(&popped) {
+            let (id, offset) = (message_id(&message), message.queue_offset);
+            {
+                let mut ledger = self.ledger.lock();
+                let consumed_at_ms = ledger.group(target.group).consumed.get(&id).copied();
+                assert!(
+                    consumed_at_ms.is_none_or(|at| at >= asked_at_ms),
+                    "a message has come again after its acknowledgement: {id}"
+                );
+            }
+            if message.reconsume_times > 0 {
+                continue;
+            }
+            let (time, name) = (popped.ext("popTime").unwrap(), group_name(target.group));
+            let handle = format!("{offset} {time} {INVISIBLE_MS} 0 0 {name} 0 {offset}");
+            let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", offset.to_string());
+            let response = self.call(target, ack.with_ext("extraInfo", handle)).await;
+            let mut ledger = self.ledger.lock();
+            if response.is_some() && !ledger.expectations.may_lose_state {
+                tracing::info!("message {id} is consumed");
+                ledger.group(target.group).consumed.insert(id, now_ms());
+            }
+        }
+    }
+
+    /// Commits the end that queue 0 had at the last audit.
+    pub(crate) async fn commit_offset(&self, target: &Target) {
+        let offset = self.audited_end(target.group);
+        let (address, group) = (&target.address, consumer_group(target.group));
+        let commit = (self.admin).update_consumer_offset(address, &group, TOPIC, 0, offset);
+        let _ = commit.await;
+    }
+
+    fn audited_end(&self, group: u8) -> i64 {
+        let mut ledger = self.ledger.lock();
+        let audited = ledger.group(group).audited.get(&(TOPIC, 0));
+        audited.map_or(0, Vec::len) as i64
+    }
+
+    /// A broker may refuse these questions, but not answer with less than all members once had.
+    pub(crate) async fn query_offsets(&self, target: &Target) {
+        let (address, group) = (&target.address, consumer_group(target.group));
+        let audited = self.ledger.lock().group(target.group).audited_offset;
+        if let Ok(offset) = self.admin.consumer_offset(address, &group, TOPIC, 0).await {
+            assert!(
+                offset >= audited || self.ledger.lock().expectations.may_show_older_offsets,
+                "a stored offset has gone back: {offset:?} instead of {audited:?} at {address}"
+            );
+        }
+        let audited = self.audited_end(target.group);
+        // Clients ask this only at an address that was a master's.
+        if self.topology.mode.elects_master()
+            && let Ok(end) = self.admin.max_offset(address, TOPIC, 0).await
+        {
+            assert!(
+                end >= audited || self.ledger.lock().expectations.may_lose_unflushed,
+                "the end of a queue has gone back: {end} instead of {audited} at {address}"
+            );
+        }
+    }
+
+    async fn is_lock_granted(&self, target: &Target, group: &str, client: &str) -> bool {
+        let body = serde_json::json!({
+            "clientId": client,
+            "consumerGroup": group,
+            "mqSet": [{"brokerName": group_name(target.group), "queueId": 0, "topic": TOPIC}],
+        });
+        let lock = RemotingCommand::request(code::LOCK_BATCH_MQ).with_body(body.to_string());
+        let response = self.call(target, lock).await;
+        response.is_some_and(|r| !json::parse(&r.body).unwrap()["lockOKMQSet"][0].is_null())
+    }
+
+    /// An ordered consumer of a new group locks its queue, and another one tries an older lock.
+    pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
+        let (locks, asked_at_ms) = (
+            self.ledger.lock().group(target.group).locks.clone(),
+            now_ms(),
+        );
+        if self.is_lock_granted(target, &group, "owner").await {
+            tracing::info!("the lock of {group} is granted");
+            let mut ledger = self.ledger.lock();
+            if !ledger.expectations.may_lose_state {
+                ledger.group(target.group).locks.insert(group, asked_at_ms);
+            }
+        }
+        if let Some((group, locked_at_ms)) = fastrand::choice(locks) {
+            assert!(
+                !self.is_lock_granted(target, &group, "rival").await
+                    || now_ms() >= locked_at_ms + LOCK_LIFETIME_MS,
+                "two consumers have the lock of one queue: {group}"
+            );
+        }
+    }
+
+    pub(crate) async fn create_topic(&self, address: &str, topic: &str, attributes: &str) -> bool {
+        let fields = [
+            ("topic", topic),
+            ("readQueueNums", "2"),
+            ("writeQueueNums", "2"),
+            ("perm", "6"),
+            ("defaultTopic", "TBW102"),
+            ("attributes", attributes),
+        ];
+        let create = request(code::UPDATE_AND_CREATE_TOPIC, &fields);
+        self.admin.call(address, create).await.is_ok()
+    }
+
+    pub(crate) async fn create_group(&self, address: &str, name: &str) -> bool {
+        let create = RemotingCommand::request(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP);
+        let create = create.with_body(format!(r#"{{"groupName":"{name}"}}"#));
+        self.admin.call(address, create).await.is_ok()
+    }
+
+    /// Deletes a resource of this kind, or creates one with this name if there is none.
+    pub(crate) async fn administer(&self, target: &Target, kind: ResourceKind, name: String) {
+        let existing = {
+            let mut ledger = self.ledger.lock();
+            let resources = &mut ledger.group(target.group).resources;
+            (resources.extract_if(.., |key, exists| key.0 == kind && *exists)).next()
+        };
+        let (name, creates) = existing.map_or((name, true), |((_, name), _)| (name, false));
+        let (admin, address) = (&self.admin, &target.address);
+        let has_succeeded = match (kind, creates) {
+            (ResourceKind::Topic, true) => self.create_topic(address, &name, "").await,
+            (ResourceKind::Topic, false) => {
+                admin.delete_topic_in_broker(address, &name).await.is_ok()
+            }
+            (ResourceKind::ConsumerGroup, true) => self.create_group(address, &name).await,
+            (ResourceKind::ConsumerGroup | ResourceKind::ClonedOffset, false) => {
+                let deleted = admin.delete_subscription_group(address, &name, true);
+                deleted.await.is_ok()
+            }
+            (ResourceKind::ClonedOffset, true) => {
+                let source = consumer_group(target.group);
+                let clone = admin.clone_group_offset(address, &source, &name, Some(TOPIC), true);
+                clone.await.is_ok()
+            }
+            (ResourceKind::User, true) => {
+                let user = protocol::body::UserInfo {
+                    username: name.clone(),
+                    password: Some(PASSWORD.to_owned()),
+                    ..Default::default()
+                };
+                admin.create_user(address, &user).await.is_ok()
+            }
+            (ResourceKind::User, false) => admin.delete_user(address, &name).await.is_ok(),
+        };
+        tracing::info!(creates, has_succeeded, "{kind:?} {name} at {address}");
+        let mut ledger = self.ledger.lock();
+        if has_succeeded && !ledger.expectations.may_lose_state {
+            (ledger.group(target.group).resources).insert((kind, name), creates);
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! The machines, processes, volumes and links of a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
+
+use broker::Broker;
+use futures::FutureExt as _;
+use harness::Volume;
+use namesrv::NameServer;
+use runtime::simulation::{Host, Process};
+use store::SystemClock;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::runner::STEP_MS;
+use crate::topology::{BROKER_PORT, NAME_SERVER_PORT, ServerId, Topology};
+
+/// A message between two hosts takes about one step.
+pub(crate) const TICK_MS: u64 = 10;
+/// Real files are younger, so none expires by itself.
+const EPOCH: Duration = Duration::from_secs(1_000_000_000);
+/// Unread writes of a connection before its sender has to wait.
+const TCP_CAPACITY: usize = 4_096;
+pub(crate) const SYNC_LATENCY_MS: u64 = 2;
+const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
+
+pub(crate) struct Server {
+    pub(crate) ip: IpAddr,
+    pub(crate) volume: Volume,
+    pub(crate) running: Option<RunningServer>,
+    has_power: bool,
+}
+
+pub(crate) struct RunningServer {
+    pub(crate) process: Process,
+    pub(crate) sigterm: CancellationToken,
+    broker: Arc<OnceLock<Arc<Broker>>>,
+    main: JoinHandle<()>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LinkFault {
+    /// Nothing arrives in either direction until the repair, and then everything.
+    Stall,
+    /// The same for one direction.
+    StallOneWay,
+    LatencyMs(u64),
+    /// Connections end, and the first server can open no new ones.
+    Reject,
+}
+
+pub(crate) struct Cluster {
+    pub(crate) topology: Topology,
+    pub(crate) clients: Process,
+    pub(crate) servers: BTreeMap<ServerId, Server>,
+    sim: turmoil::Sim<'static>,
+    hosts: BTreeMap<IpAddr, Host>,
+    link_faults: BTreeSet<(IpAddr, IpAddr, LinkFault)>,
+    /// From where to where nothing is delivered.
+    stalled: BTreeSet<(IpAddr, IpAddr)>,
+}
+
+impl Cluster {
+    /// No server runs yet. The volumes are in the working directory.
+    pub(crate) fn new(topology: Topology, seed: u64) -> Self {
+        let mut sim = turmoil::Builder::new()
+            .rng_seed(seed)
+            .epoch(UNIX_EPOCH + EPOCH)
+            .tick_duration(Duration::from_millis(TICK_MS))
+            .max_message_latency(Duration::ZERO)
+            .tcp_capacity(TCP_CAPACITY)
+            .enable_random_order()
+            .build();
+        let mut hosts = BTreeMap::from([(CLIENT_IP, Host::new(&mut sim, CLIENT_IP))]);
+        let servers = topology.servers().into_iter().map(|id| {
+            let ip = id.first_ip();
+            hosts.insert(ip, Host::new(&mut sim, ip));
+            let server = Server {
+                ip,
+                volume: Volume::new(format!("./{ip}").into()),
+                running: None,
+                has_power: true,
+            };
+            (id, server)
+        });
+        Self {
+            topology,
+            servers: servers.collect(),
+            clients: hosts[&CLIENT_IP].start_process(),
+            sim,
+            hosts,
+            link_faults: BTreeSet::new(),
+            stalled: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.sim.elapsed().as_millis() as u64
+    }
+
+    pub(crate) fn step(&mut self) {
+        // A link is held in both directions, of which one may be open.
+        for &(from, to) in &self.stalled {
+            if !self.stalled.contains(&(to, from)) {
+                self.sim.links(|links| {
+                    let links = links.filter(|link| link.pair() == (from.min(to), from.max(to)));
+                    let open = links.flatten().filter(|sent| sent.pair().0.ip() == to);
+                    open.for_each(turmoil::SentRef::deliver);
+                });
+            }
+        }
+        self.sim.step().unwrap();
+        STEP_MS.store(self.now_ms(), Ordering::Relaxed);
+        for (id, server) in &mut self.servers {
+            if let Some(ended) = server.running.take_if(|server| server.main.is_finished()) {
+                tracing::info!("{id:?} has ended");
+                ended.process.kill();
+            }
+        }
+    }
+
+    /// Runs the cluster until this task of a client has ended.
+    pub(crate) fn block_on<T: Send + 'static>(
+        &mut self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        let task = self.clients.spawn(task);
+        while !task.is_finished() {
+            self.step();
+        }
+        task.now_or_never().unwrap().unwrap()
+    }
+
+    pub(crate) fn server(&mut self, id: ServerId) -> &mut Server {
+        self.servers.get_mut(&id).unwrap()
+    }
+
+    pub(crate) fn running(&self, id: ServerId) -> Option<&RunningServer> {
+        self.servers[&id].running.as_ref()
+    }
+
+    pub(crate) fn is_stopping(&self, id: ServerId) -> bool {
+        self.running(id).is_some_and(|s| s.sigterm.is_cancelled())
+    }
+
+    pub(crate) fn address(&self, id: ServerId) -> String {
+        let port = id.group().map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
+        format!("{}:{port}", self.servers[&id].ip)
+    }
+
+    /// A member that takes itself for the master, and its term. Only for aiming faults.
+    pub(crate) fn master(&self, group: u8) -> Option<(u64, ServerId)> {
+        let claim = |id| {
+            let node = &self.running(id)?.broker.get()?.state.node;
+            node.is_master().then(|| (node.role.current().term, id))
+        };
+        let members = self.topology.members(group);
+        members.into_iter().filter_map(claim).max()
+    }
+
+    /// Starts the server unless it runs.
+    pub(crate) fn start(&mut self, id: ServerId) {
+        if self.running(id).is_some() {
+            return;
+        }
+        tracing::info!("{id:?} starts");
+        let (topology, server) = (self.topology, self.servers.get_mut(&id).unwrap());
+        let (ip, root) = (server.ip, server.volume.root.clone());
+        fs::create_dir_all(&root).unwrap();
+        // A killed process still has its lock on the old file.
+        let _ = fs::remove_file(root.join("lock"));
+        server.volume.set_sync_latency_ms(SYNC_LATENCY_MS);
+        let (sigterm, broker) = (CancellationToken::new(), Arc::<OnceLock<_>>::default());
+        let (signal, started) = (sigterm.clone(), Arc::clone(&broker));
+        let disk = Arc::clone(&server.volume.disk);
+        let is_full = server.volume.used_percent() == 100;
+        let process = self.hosts[&ip].start_process();
+        let main = process.spawn(async move {
+            // The host first closes the sockets of the last process.
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+            if id.group().is_none() {
+                let config = topology.name_server_config(id, &root);
+                let server = NameServer::start(config).await.unwrap();
+                signal.cancelled().await;
+                return server.shutdown().await;
+            }
+            let settings = topology.broker_settings(id, ip, &root);
+            let broker = match Broker::start_on_disk(settings, Arc::new(SystemClock), disk).await {
+                Err(error) if is_full => return tracing::warn!(%error, "cannot start"),
+                broker => started.get_or_init(|| broker.unwrap()),
+            };
+            signal.cancelled().await;
+            broker.shutdown().await;
+        });
+        server.running = Some(RunningServer {
+            process,
+            sigterm,
+            broker,
+            main,
+        });
+        server.has_power = true;
+        self.update_links();
+    }
+
+    pub(crate) fn kill(&mut self, id: ServerId) {
+        if let Some(server) = self.server(id).running.take() {
+            server.process.kill();
+        }
+    }
+
+    /// Its peers notice nothing until its next start.
+    pub(crate) fn cut_power(&mut self, id: ServerId, seed: u64) {
+        self.kill(id);
+        let server = self.server(id);
+        server.has_power = false;
+        if id.group().is_some() {
+            server.volume.cut_power(seed);
+        }
+        self.update_links();
+    }
+
+    /// Adds a machine, and returns its address.
+    pub(crate) fn add_host(&mut self) -> IpAddr {
+        let ip = Ipv4Addr::new(10, 3, 0, self.hosts.len() as u8).into();
+        self.hosts.insert(ip, Host::new(&mut self.sim, ip));
+        ip
+    }
+
+    /// Lets other files fill the disk. When nothing is left, only files that have their space
+    /// already can be written.
+    pub(crate) fn fill_disk(&mut self, id: ServerId, percent: u64) {
+        let volume = &self.server(id).volume;
+        volume.set_used_percent(percent);
+        // These do not go through the store's `Disk`. A directory in their place fails them.
+        for name in ["epochFileCheckpoint.tmp", "memberState.tmp"] {
+            let _ = match percent {
+                100 => fs::create_dir_all(volume.root.join(name)),
+                _ => fs::remove_dir(volume.root.join(name)),
+            };
+        }
+    }
+
+    pub(crate) fn break_link(&mut self, from: ServerId, to: ServerId, fault: LinkFault) {
+        let (from, to) = (self.servers[&from].ip, self.servers[&to].ip);
+        self.link_faults.insert((from, to, fault));
+        self.update_links();
+    }
+
+    pub(crate) fn repair_links(&mut self) {
+        for (from, to, _) in std::mem::take(&mut self.link_faults) {
+            self.sim.set_link_latency(from, to, Duration::ZERO);
+        }
+        self.update_links();
+    }
+
+    fn update_links(&mut self) {
+        let mut stalled = BTreeSet::new();
+        for &(from, to, fault) in &self.link_faults {
+            match fault {
+                LinkFault::Stall => stalled.extend([(from, to), (to, from)]),
+                LinkFault::StallOneWay => stalled.extend([(from, to)]),
+                LinkFault::LatencyMs(ms) => {
+                    (self.sim).set_link_latency(from, to, Duration::from_millis(ms));
+                }
+                LinkFault::Reject => {}
+            }
+        }
+        for server in self.servers.values() {
+            let peers = self.hosts.keys().copied().filter(|ip| *ip != server.ip);
+            if !server.has_power {
+                stalled.extend(peers.flat_map(|ip| [(server.ip, ip), (ip, server.ip)]));
+            } else if let Some(running) = &server.running {
+                let is_rejected =
+                    |ip: &IpAddr| (self.link_faults).contains(&(server.ip, *ip, LinkFault::Reject));
+                running.process.reject(peers.filter(is_rejected).collect());
+            }
+        }
+        for &(from, to) in &self.stalled {
+            self.sim.release(from, to);
+        }
+        for &(from, to) in &stalled {
+            self.sim.hold(from, to);
+        }
+        self.stalled = stalled;
+    }
+}

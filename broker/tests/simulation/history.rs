@@ -1,0 +1,378 @@
+//! Runs episodes, and checks that the cluster is available as soon as it should be.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use fastrand::Rng;
+
+use crate::audit::{audit, settled_master};
+use crate::client::{Clients, Target, consumer_group};
+use crate::cluster::{Cluster, SYNC_LATENCY_MS, TICK_MS};
+use crate::faults::{Episode, EpisodeGenerator, Fault};
+use crate::ledger::{Expectations, SendOutcome, THROTTLED_TOPIC, TOPIC};
+use crate::topology::{Mode, ServerId, Topology, group_name};
+use crate::workload::{Operation, QUOTA_PER_SECOND, Workload};
+
+const MIN_EPISODES: usize = 3;
+const MIN_OPERATIONS: usize = 120;
+/// Mean time between two operations shortly before and after a fault, and at other times.
+const BUSY_INTERVAL_MS: u64 = 25;
+const CALM_INTERVAL_MS: u64 = 120;
+const BUSY_MS: u64 = 500;
+const PROBE_INTERVAL_MS: u64 = 250;
+/// `shutdownDrainMs`: a broker that stops serves its clients for at least this long.
+const DRAIN_MS: u64 = 2_000;
+/// After a pause, a member refuses for this long what may have waited in its sockets.
+const BACKLOG_MS: u64 = 1_000;
+/// An elected group takes sends this long after the last fault, or after a single kill.
+pub(crate) const RECOVERY_LIMIT_MS: u64 = 10_000;
+const KILL_RECOVERY_LIMIT_MS: u64 = 3_500;
+/// All servers agree within this time, which includes the grace period of one that stops.
+const SETTLE_LIMIT_MS: u64 = 65_000;
+
+pub(crate) fn run(seed: u64) {
+    let mut rng = Rng::with_seed(seed);
+    let topology = Topology::draw(seed, &mut rng);
+    let mut history = History::start(topology, rng.u64(..));
+    let (mut episodes, mut needs_election) = (0, topology.mode.elects_master());
+    while episodes < MIN_EPISODES || history.workload.operations < MIN_OPERATIONS || needs_election
+    {
+        let group = rng.u8(..topology.groups);
+        let master = history.master(group);
+        let mut generator = EpisodeGenerator {
+            rng: &mut rng,
+            topology,
+            master,
+        };
+        episodes += 1;
+        history.run_episode(&if episodes < MIN_EPISODES {
+            generator.any()
+        } else {
+            generator.change_of_master()
+        });
+        needs_election &= history.master(group) == master;
+        assert!(episodes <= 3 * MIN_EPISODES, "the master does not change");
+    }
+}
+
+pub(crate) struct History {
+    pub(crate) cluster: Cluster,
+    pub(crate) workload: Workload,
+    rng: Rng,
+    last_fault_ms: u64,
+    /// Servers that end are started again.
+    restarts_servers: bool,
+}
+
+impl History {
+    /// Starts the servers in any order, and creates the topics.
+    pub(crate) fn start(topology: Topology, seed: u64) -> Self {
+        tracing::info!("{topology:?}");
+        let mut history = Self {
+            cluster: Cluster::new(topology, seed),
+            workload: Workload::new(Clients::new(topology)),
+            rng: Rng::with_seed(seed),
+            last_fault_ms: 0,
+            restarts_servers: false,
+        };
+        let mut servers = topology.servers();
+        history.rng.shuffle(&mut servers);
+        for id in servers {
+            history.cluster.start(id);
+            let pause_ms = history.rng.choice([0, 0, 0, 100, 1_000]).unwrap();
+            history.idle(pause_ms);
+        }
+        history.eventually(SETTLE_LIMIT_MS, |clients, groups| async move {
+            let quota = format!("+quota.messagesInPerSecond={QUOTA_PER_SECOND}");
+            for (group, members) in (0..).zip(groups) {
+                let address = settled_master(&clients, group, &members).await?;
+                ensure!(clients.create_topic(&address, TOPIC, "").await);
+                ensure!(clients.create_group(&address, &consumer_group(group)).await);
+                clients
+                    .commit_offset(&Target {
+                        group,
+                        address: address.clone(),
+                    })
+                    .await;
+                ensure!(
+                    clients
+                        .create_topic(&address, THROTTLED_TOPIC, &quota)
+                        .await
+                );
+            }
+            Ok(())
+        });
+        history.load(BUSY_MS);
+        history.settle();
+        history
+    }
+
+    pub(crate) fn master(&self, group: u8) -> ServerId {
+        self.cluster.master(group).unwrap().1
+    }
+
+    fn step(&mut self) {
+        self.cluster.step();
+        if self.restarts_servers && self.cluster.now_ms().is_multiple_of(PROBE_INTERVAL_MS) {
+            for id in self.cluster.topology.servers() {
+                self.cluster.start(id);
+            }
+        }
+    }
+
+    pub(crate) fn idle(&mut self, ms: u64) {
+        (0..ms / TICK_MS).for_each(|_| self.step());
+    }
+
+    /// Lets clients work for this time.
+    fn load(&mut self, ms: u64) {
+        for _ in 0..ms / TICK_MS {
+            let calm_ms = self.cluster.now_ms().saturating_sub(self.last_fault_ms);
+            let interval_ms = match calm_ms {
+                ..BUSY_MS => BUSY_INTERVAL_MS,
+                _ => CALM_INTERVAL_MS,
+            };
+            if self.rng.u64(..interval_ms) < TICK_MS {
+                let mut brokers = self.cluster.topology.brokers();
+                brokers.retain(|id| calm_ms < DRAIN_MS || !self.cluster.is_stopping(*id));
+                self.workload.draw(&self.cluster, &brokers, &mut self.rng);
+            }
+            self.step();
+        }
+    }
+
+    fn finish_operations(&mut self) {
+        while !self.workload.is_idle() {
+            self.step();
+        }
+    }
+
+    /// Repeats a check, which gets the addresses of each group's members, until it passes.
+    pub(crate) fn eventually<F: Future<Output = Result<()>> + Send + 'static>(
+        &mut self,
+        limit_ms: u64,
+        check: impl Fn(Arc<Clients>, Vec<Vec<String>>) -> F,
+    ) {
+        let (topology, started_ms) = (self.cluster.topology, self.cluster.now_ms());
+        loop {
+            let address = |id| self.cluster.address(id);
+            let members = |group| topology.members(group).into_iter().map(address).collect();
+            let groups = (0..topology.groups).map(members).collect();
+            let waited_ms = self.cluster.now_ms() - started_ms;
+            let check = check(Arc::clone(&self.workload.clients), groups);
+            match self.cluster.block_on(check) {
+                Ok(()) => return,
+                Err(why) => assert!(waited_ms < limit_ms, "after {limit_ms} ms: {why:#}"),
+            }
+            self.idle(PROBE_INTERVAL_MS + waited_ms / 8);
+        }
+    }
+
+    fn await_exits(&mut self) {
+        let deadline_ms = self.cluster.now_ms() + SETTLE_LIMIT_MS;
+        for id in self.cluster.topology.servers() {
+            while self.cluster.is_stopping(id) {
+                assert!(self.cluster.now_ms() < deadline_ms, "{id:?} does not end");
+                self.step();
+            }
+        }
+    }
+
+    fn settle(&mut self) {
+        self.finish_operations();
+        self.await_exits();
+        self.eventually(SETTLE_LIMIT_MS, |clients, groups| async move {
+            audit(&clients, &groups).await
+        });
+    }
+
+    pub(crate) fn run_episode(&mut self, episode: &Episode) {
+        tracing::info!("{episode:?}");
+        let topology = self.cluster.topology;
+        self.restarts_servers = false;
+        self.last_fault_ms = self.cluster.now_ms() + BUSY_MS;
+        self.workload.clients.ledger.lock().expectations = self.expectations(episode);
+        self.load(BUSY_MS);
+        for fault in &episode.0 {
+            self.apply(fault);
+        }
+        if episode.is_planned() {
+            self.load(DRAIN_MS);
+        }
+        if episode.is_tolerated(topology) {
+            self.check_availability(episode);
+        }
+        self.repair();
+        if episode
+            .0
+            .iter()
+            .any(|fault| matches!(fault, Fault::Pause(_)))
+        {
+            self.load(BACKLOG_MS);
+        }
+        self.settle();
+    }
+
+    fn expectations(&self, episode: &Episode) -> Expectations {
+        let (topology, victims) = (self.cluster.topology, episode.victims());
+        let mut expectations = Expectations {
+            may_lose_unconfirmed: topology.mode == Mode::FailoverAsync && episode.may_fail_over(),
+            may_lose_state: topology.mode == Mode::FailoverRequired
+                && episode.may_destroy_only_copy(),
+            may_lose_unflushed: episode.is_blackout(topology),
+            may_show_older_offsets: episode.is_blackout(topology)
+                || episode.cuts_power() && !topology.mode.elects_master(),
+            ..Expectations::default()
+        };
+        if topology.mode.elects_master() && episode.is_planned() {
+            expectations.sends_succeed_ms =
+                self.cluster.now_ms()..self.last_fault_ms + DRAIN_MS - PROBE_INTERVAL_MS;
+        }
+        if topology.mode.elects_master() && episode.keeps_routes() {
+            let spared = topology.name_servers().into_iter();
+            expectations.complete_routes = spared.filter(|id| !victims.contains(id)).collect();
+        }
+        expectations
+    }
+
+    /// While only one node fails, clients find a master that takes their sends.
+    fn check_availability(&mut self, episode: &Episode) {
+        self.await_sends(if episode.is_single_kill() {
+            KILL_RECOVERY_LIMIT_MS
+        } else {
+            RECOVERY_LIMIT_MS
+        });
+        self.eventually(RECOVERY_LIMIT_MS, |clients, _| { async move {
+                let (topology, mut served) = (clients.topology, 0);
+                for name_server in topology.name_servers() {
+                    let masters = clients.masters(name_server).await.unwrap_or_default();
+                    let mut serves_all = masters.len() == usize::from(topology.groups);
+                    for group in 0..topology.groups {
+                        let Some(address) = masters.get(&group_name(group)).cloned() else {
+                            continue;
+                        };
+                        let target = Target { group, address };
+                        let outcome = clients.send_pipelined(&target, (TOPIC, 1)).await;
+                        serves_all &= matches!(outcome, Some(SendOutcome::Acknowledged(_)));
+                        ensure!(
+                            !matches!(outcome, Some(SendOutcome::Unknown(_))),
+                            "a route leads to a broker that neither takes nor refuses sends: {name_server:?}"
+                        );
+                    }
+                    served += u8::from(serves_all);
+                }
+                (served > 0).then_some(()).context("no route leads to a master")
+            }
+        });
+    }
+
+    /// Fails unless each group acknowledges a send within this time of the last fault.
+    pub(crate) fn await_sends(&mut self, limit_ms: u64) {
+        let (topology, clients) = (self.cluster.topology, Arc::clone(&self.workload.clients));
+        let since_ms = self.last_fault_ms;
+        for group in 0..topology.groups {
+            loop {
+                let first_ms = clients.ledger.lock().first_acknowledgement(group, since_ms);
+                assert!(
+                    first_ms.unwrap_or(self.cluster.now_ms()) <= since_ms + limit_ms,
+                    "no send has succeeded within {limit_ms} ms: group {group}"
+                );
+                if first_ms.is_some() {
+                    break;
+                }
+                for id in topology.members(group) {
+                    self.workload.start(&self.cluster, id, Operation::Send);
+                }
+                self.load(PROBE_INTERVAL_MS);
+            }
+        }
+    }
+
+    fn repair(&mut self) {
+        tracing::info!("repair");
+        let topology = self.cluster.topology;
+        self.cluster.repair_links();
+        for id in topology.servers() {
+            let volume = &self.cluster.server(id).volume;
+            volume.set_sync_latency_ms(SYNC_LATENCY_MS);
+            self.recover(id);
+        }
+        (self.restarts_servers, self.last_fault_ms) = (true, self.cluster.now_ms());
+        self.load(BUSY_MS);
+        let mut full = topology.brokers();
+        full.retain(|id| self.cluster.servers[id].volume.used_percent() > 0);
+        if full.len() == 1 && topology.tolerates_one_failure() {
+            // A member that stops cannot take over.
+            self.await_exits();
+            self.last_fault_ms = self.cluster.now_ms();
+            self.await_sends(RECOVERY_LIMIT_MS);
+        }
+        for id in full {
+            self.apply(&Fault::FillDisk(id, 0));
+        }
+        self.await_sends(if topology.mode.elects_master() {
+            RECOVERY_LIMIT_MS
+        } else {
+            SETTLE_LIMIT_MS
+        });
+    }
+
+    fn recover(&mut self, id: ServerId) {
+        self.cluster.start(id);
+        self.cluster.running(id).unwrap().process.resume();
+    }
+
+    pub(crate) fn apply(&mut self, fault: &Fault) {
+        if let Fault::SwapAddresses(..) = fault {
+            // A request that is on its way would rightly reach the other group.
+            self.finish_operations();
+        }
+        tracing::info!("{fault:?}");
+        let cluster = &mut self.cluster;
+        match *fault {
+            Fault::WaitMs(ms) => return self.load(ms),
+            Fault::IdleMs(ms) => return self.idle(ms),
+            Fault::AwaitExits => self.await_exits(),
+            Fault::TakeSnapshot(id) => cluster.server(id).volume.take_snapshot(),
+            Fault::RestoreSnapshot(id) => {
+                cluster.kill(id);
+                let volume = &mut cluster.server(id).volume;
+                volume.restore_snapshot();
+                if id.group().is_some() {
+                    // The snapshot is from another boot.
+                    volume.cut_power(0);
+                }
+            }
+            Fault::Promote(id) => self.workload.start(cluster, id, Operation::Promote),
+            Fault::Stop(id) => cluster.running(id).iter().for_each(|s| s.sigterm.cancel()),
+            Fault::Pause(id) => cluster.running(id).iter().for_each(|s| s.process.pause()),
+            Fault::Kill(id) => cluster.kill(id),
+            Fault::PowerCut(id) => cluster.cut_power(id, self.rng.u64(..)),
+            Fault::EmptyVolume(id) | Fault::ReplaceMachine(id) => {
+                cluster.kill(id);
+                cluster.server(id).volume.clear();
+                if let Fault::ReplaceMachine(_) = fault {
+                    cluster.server(id).ip = cluster.add_host();
+                }
+            }
+            Fault::SwapAddresses(first, second) => {
+                let ips = [second, first].map(|id| cluster.server(id).ip);
+                for (id, ip) in [first, second].into_iter().zip(ips) {
+                    cluster.kill(id);
+                    cluster.server(id).ip = ip;
+                }
+            }
+            Fault::FillDisk(id, percent) => cluster.fill_disk(id, percent),
+            Fault::SlowDisk(id, ms) => cluster.server(id).volume.set_sync_latency_ms(ms),
+            Fault::Links(ref from, ref to, fault) => {
+                for &from in from {
+                    to.iter()
+                        .for_each(|to| cluster.break_link(from, *to, fault));
+                }
+            }
+            Fault::Recover(id) => self.recover(id),
+            Fault::RepairLinks => cluster.repair_links(),
+        }
+        self.last_fault_ms = self.cluster.now_ms();
+    }
+}

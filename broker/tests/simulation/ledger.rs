@@ -1,0 +1,150 @@
+//! What clients have asked for, and what they were told.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::topology::ServerId;
+
+/// Its queue 0 takes the sends of all but the asynchronous producers, which use queue 1.
+pub(crate) const TOPIC: &str = "orders";
+/// A topic with a quota, and the same queues.
+pub(crate) const THROTTLED_TOPIC: &str = "throttled";
+pub(crate) const QUEUES: [Queue; 3] = [(TOPIC, 0), (TOPIC, 1), (THROTTLED_TOPIC, 1)];
+
+pub(crate) type Queue = (&'static str, i32);
+/// The index of a send in the ledger, which is also its body.
+pub(crate) type MessageId = usize;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SendOutcome {
+    /// With its queue offset, if it has one already.
+    Acknowledged(Option<usize>),
+    /// The response says that the message will not be delivered.
+    Refused(String),
+    Unknown(String),
+    /// It was acknowledged, and lost in a way that its mode allows.
+    Lost,
+}
+
+/// One attempt of a producer. A retry is another message.
+#[derive(Clone, Debug)]
+pub(crate) struct SendRecord {
+    /// `None` if the address came from an old route, and may be that of another group by now.
+    pub(crate) group: Option<u8>,
+    pub(crate) queue: Queue,
+    /// The id of the connection whose order it must keep.
+    pub(crate) connection: Option<u64>,
+    pub(crate) sent_at_ms: u64,
+    pub(crate) answered_at_ms: u64,
+    pub(crate) outcome: SendOutcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ResourceKind {
+    Topic,
+    ConsumerGroup,
+    /// The offset of a consumer group, as `cloneGroupOffset` makes it.
+    ClonedOffset,
+    User,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct GroupLedger {
+    /// What any consumer has seen at an offset.
+    pub(crate) delivered: BTreeMap<(Queue, usize), MessageId>,
+    /// The queues as all members had them at the last audit.
+    pub(crate) audited: BTreeMap<Queue, Vec<MessageId>>,
+    /// The same for the offset of the consumer group, which only grows.
+    pub(crate) audited_offset: Option<i64>,
+    /// Whether the last change has created or deleted it. It is missing if that is unknown.
+    pub(crate) resources: BTreeMap<(ResourceKind, String), bool>,
+    /// When the lock of each consumer group's queue was asked for, if it was granted.
+    pub(crate) locks: BTreeMap<String, u64>,
+    /// Popped messages whose acknowledgement has succeeded, and when.
+    pub(crate) consumed: BTreeMap<MessageId, u64>,
+}
+
+/// What the faults of the current episode leave of the promises.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Expectations {
+    /// An asynchronous master may be replaced with messages that no consumer has seen.
+    pub(crate) may_lose_unconfirmed: bool,
+    /// A `Required` group serves consumers and administrators with one copy, which may be lost.
+    pub(crate) may_lose_state: bool,
+    /// A power cut may take messages that were shown, but not acknowledged yet.
+    pub(crate) may_lose_unflushed: bool,
+    /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
+    pub(crate) may_show_older_offsets: bool,
+    /// Sends that begin in this time must succeed.
+    pub(crate) sends_succeed_ms: std::ops::Range<u64>,
+    /// Name servers whose routes must have a master all the time.
+    pub(crate) complete_routes: BTreeSet<ServerId>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    pub(crate) sends: Vec<SendRecord>,
+    pub(crate) groups: BTreeMap<u8, GroupLedger>,
+    pub(crate) expectations: Expectations,
+}
+
+pub(crate) fn now_ms() -> u64 {
+    turmoil::sim_elapsed().unwrap().as_millis() as u64
+}
+
+impl Ledger {
+    pub(crate) fn group(&mut self, group: u8) -> &mut GroupLedger {
+        self.groups.entry(group).or_default()
+    }
+
+    pub(crate) fn begin_send(
+        &mut self,
+        group: Option<u8>,
+        queue: Queue,
+        connection: Option<u64>,
+    ) -> MessageId {
+        self.sends.push(SendRecord {
+            group,
+            queue,
+            connection,
+            sent_at_ms: now_ms(),
+            answered_at_ms: u64::MAX,
+            outcome: SendOutcome::Unknown("no response yet".to_owned()),
+        });
+        self.sends.len() - 1
+    }
+
+    pub(crate) fn end_send(&mut self, id: MessageId, address: &str, outcome: SendOutcome) {
+        let send = &mut self.sends[id];
+        (send.answered_at_ms, send.outcome) = (now_ms(), outcome);
+        let (queue, sent_at_ms, outcome) = (send.queue, send.sent_at_ms, &send.outcome);
+        tracing::info!(
+            sent_at_ms,
+            "message {id} to {address} {queue:?}: {outcome:?}"
+        );
+        let must_succeed = self.expectations.sends_succeed_ms.contains(&sent_at_ms);
+        assert!(
+            matches!(outcome, SendOutcome::Acknowledged(_))
+                || !must_succeed
+                || queue.0 == THROTTLED_TOPIC
+                || send.group.is_none(),
+            "a planned change has failed a send: {id} {outcome:?}"
+        );
+    }
+
+    pub(crate) fn deliver(&mut self, group: u8, queue: Queue, offset: usize, id: MessageId) {
+        let before = self.group(group).delivered.insert((queue, offset), id);
+        assert!(
+            before.is_none_or(|before| before == id) || self.expectations.may_lose_unflushed,
+            "consumers have seen two messages at one offset: {before:?}, {id} at {queue:?} {offset}"
+        );
+    }
+
+    /// When the group first acknowledged a send that began at this time or later.
+    pub(crate) fn first_acknowledgement(&self, group: u8, since_ms: u64) -> Option<u64> {
+        let recent = self.sends.iter().rev();
+        (recent.take_while(|send| send.sent_at_ms >= since_ms))
+            .filter(|s| s.group == Some(group) && matches!(s.outcome, SendOutcome::Acknowledged(_)))
+            .map(|send| send.answered_at_ms)
+            .min()
+    }
+}

@@ -1,0 +1,42 @@
+//! Whole clusters on simulated time (`docs/adr/0016-simulated-threads.md`).
+//!
+//! Name servers and brokers are started as in production, and clients know only their ports. A seed
+//! chooses a [`topology`] and the episodes of a [`history`]. An episode applies overlapping
+//! [`faults`] under a [`workload`], repairs them, and ends with an [`audit`] of the [`ledger`].
+//!
+//! `SIMULATION_SEEDS=from..to` selects other seeds. `RUST_LOG` filters the servers' logs.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod audit;
+mod client;
+mod cluster;
+mod faults;
+mod history;
+mod ledger;
+mod retention;
+mod runner;
+mod scenarios;
+mod topology;
+mod workload;
+
+use std::ops::Range;
+
+/// `./test.sh system` runs 500, in an optimized build.
+const SEEDS: Range<u64> = 0..12;
+
+#[test]
+fn every_history_of_a_cluster_keeps_its_promises() {
+    runner::run_seeds(runner::selected_seeds(SEEDS), history::run);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_seed_of_a_cluster_replays_exactly() {
+    runner::replay_seeds(runner::selected_seeds(0..2), history::run);
+}
+
+#[test]
+fn a_copy_with_a_smaller_disk_makes_room_and_keeps_waiting_messages() {
+    runner::run_seeds(runner::selected_seeds(0..2), retention::run);
+}

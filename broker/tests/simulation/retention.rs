@@ -1,0 +1,92 @@
+//! A slave must delete files long before its master, and a message waits in the oldest one.
+
+use anyhow::ensure;
+use fastrand::Rng;
+use harness::send_request;
+
+use crate::audit::settled_master;
+use crate::client::{Target, message_id};
+use crate::history::History;
+use crate::ledger::TOPIC;
+use crate::topology::{Mode, Topology};
+
+const MODES: [Mode; 4] = [
+    Mode::FailoverRequired,
+    Mode::DLedger,
+    Mode::FixedSync,
+    Mode::FailoverAsync,
+];
+/// Both wait for longer than it takes to fill the disk.
+const DELAYS: [&str; 2] = ["TIMER_DELAY_SEC\u{1}120\u{2}", "DELAY\u{1}6\u{2}"];
+const DELAY_MS: u64 = 120_000;
+/// Each file takes 1 % of the disk, of which other files have left less than that many.
+const FILES: usize = 26;
+const OTHER_FILES_PERCENT: u64 = 78;
+const MESSAGES_PER_FILE: usize = 18;
+const BODY: [u8; 3_400] = [b'0'; 3_400];
+/// Retention looks at the disk every 10 s, and needs several looks for a file.
+const STALL_LIMIT_MS: u64 = 45_000;
+
+pub(crate) fn run(seed: u64) {
+    let mut rng = Rng::with_seed(seed);
+    let topology = Topology::of(MODES[seed as usize % MODES.len()]);
+    let mut history = History::start(topology, seed);
+    let master = history.master(0);
+    let mut members = topology.members(0).into_iter();
+    let slave = members.find(|id| *id != master).unwrap();
+    let volume = &history.cluster.server(slave).volume;
+    volume.set_used_percent(OTHER_FILES_PERCENT);
+    volume.count_log_files(&match topology.mode {
+        Mode::DLedger => format!("dledger-n{}", slave.ordinal()),
+        _ => "commitlog".to_owned(),
+    });
+
+    let (clients, address) = (
+        history.workload.clients.clone(),
+        history.cluster.address(master),
+    );
+    let (target, delay) = (Target { group: 0, address }, rng.choice(DELAYS).unwrap());
+    let send = async move { clients.send_deferred(&target, delay).await.unwrap().0 };
+    let waiting = history.cluster.block_on(send);
+    let pause_ms = rng.choice([0, 500, 2_000]).unwrap();
+    let restart_at = rng.usize(FILES * 3 / 4..FILES);
+    for file in 0..FILES {
+        if file == restart_at {
+            history.cluster.kill(slave);
+            history.cluster.start(slave);
+        }
+        history.eventually(STALL_LIMIT_MS, |clients, groups| async move {
+            let (admin, members) = (&clients.admin, &groups[0]);
+            let master = &members[usize::from(master.ordinal())];
+            let end = admin.max_offset(master, TOPIC, 1).await?;
+            let copied = admin.max_offset(&members[usize::from(slave.ordinal())], TOPIC, 1);
+            ensure!(copied.await? == end, "the slave does not follow");
+            let send = |_| admin.call(master, send_request(TOPIC, 1, 2, "", &BODY));
+            futures::future::try_join_all((0..MESSAGES_PER_FILE).map(send)).await?;
+            Ok(())
+        });
+        history.idle(pause_ms);
+    }
+
+    // In elected modes, the member that has deleted the file delivers the message.
+    history.eventually(STALL_LIMIT_MS, |clients, groups| async move {
+        let address = groups[0][usize::from(slave.ordinal())].clone();
+        settled_master(&clients, 0, &groups[0]).await?;
+        if topology.mode.elects_master() {
+            clients.promote(&Target { group: 0, address }).await?;
+        }
+        Ok(())
+    });
+    history.eventually(DELAY_MS + STALL_LIMIT_MS, |clients, groups| async move {
+        for address in &groups[0] {
+            let first = clients.admin.min_offset(address, TOPIC, 0).await?;
+            let (messages, _) = clients.admin.pull(address, TOPIC, 0, first, 32).await?;
+            let copies = messages.iter().filter(|m| message_id(m) == waiting).count();
+            ensure!(
+                copies == 1,
+                "{address} has the waiting message {copies} times"
+            );
+        }
+        Ok(())
+    });
+}

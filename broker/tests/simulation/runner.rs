@@ -1,0 +1,139 @@
+//! Runs each history in a process of its own. Counters and hash keys then begin with the same
+//! values, a panic of any task ends the history, and what killed servers have leaked is freed.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::process::{self, Command};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{env, fmt, thread};
+
+use rustix::process::{Resource, getrlimit, setrlimit};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+
+const CHILD_SEED: &str = "SIMULATION_CHILD_SEED";
+const PASSED: &str = "the history has passed";
+/// Killed servers keep their files open.
+const MAX_OPEN_FILES: u64 = 10_240;
+
+/// The simulated time at the beginning of the current step.
+pub(crate) static STEP_MS: AtomicU64 = AtomicU64::new(0);
+
+/// Replaces libc's function, from which hash maps and tokio's `select!` get their seeds.
+///
+/// # Safety
+///
+/// `buffer` must be valid for writes of `length` bytes.
+#[cfg(target_os = "linux")]
+#[unsafe(no_mangle)]
+unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
+    for at in 0..length {
+        // SAFETY: promised by the caller.
+        unsafe { buffer.add(at).write(fastrand::u8(..)) };
+    }
+    length.cast_signed()
+}
+
+pub(crate) fn selected_seeds(default: Range<u64>) -> Range<u64> {
+    env::var("SIMULATION_SEEDS").map_or(default, |text| {
+        let (from, to) = text.split_once("..").unwrap();
+        from.parse().unwrap()..to.parse().unwrap()
+    })
+}
+
+/// Fails with the log of the first seed that fails, and the reasons of all.
+pub(crate) fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
+    let test = enter(history);
+    let (seeds, failures) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
+    let next_seed = || seeds.lock().unwrap().next();
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                while let Some(seed) = next_seed() {
+                    let log = run_child(&test, seed);
+                    if log.lines().last() != Some(PASSED) {
+                        failures.lock().unwrap().insert(seed, log);
+                    }
+                }
+            });
+        }
+    });
+    let failures = failures.into_inner().unwrap();
+    if let Some((seed, log)) = failures.first_key_value() {
+        println!("{log}");
+        for (seed, log) in &failures {
+            println!("seed {seed}: {}", log.lines().last().unwrap_or_default());
+        }
+        let next = seed + 1;
+        panic!("SIMULATION_SEEDS={seed}..{next} cargo test -p broker --test simulation {test}");
+    }
+}
+
+/// Fails unless two runs of each seed have the same log, with all times and responses.
+#[cfg(target_os = "linux")]
+pub(crate) fn replay_seeds(seeds: Range<u64>, history: fn(u64)) {
+    let test = enter(history);
+    for seed in seeds {
+        let (first, second) = (run_child(&test, seed), run_child(&test, seed));
+        let difference = first.lines().zip(second.lines()).find(|(a, b)| a != b);
+        assert_eq!(difference, None, "seed {seed}");
+        assert_eq!(first.len(), second.len(), "seed {seed}");
+        assert!(first.contains("acknowledged"), "{first}");
+    }
+}
+
+fn run_child(test: &str, seed: u64) -> String {
+    let in_memory = tempfile::tempdir_in(Path::new("/dev/shm"));
+    let directory = in_memory.or_else(|_| tempfile::tempdir()).unwrap();
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(["--exact", test, "--nocapture"]);
+    command.env(CHILD_SEED, seed.to_string()).env("TZ", "UTC");
+    let output = command.current_dir(&directory).output().unwrap();
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Returns the name of the calling test. In a child process, it runs the history and exits.
+fn enter(history: fn(u64)) -> String {
+    let Some(seed) = harness::env_number(CHILD_SEED) else {
+        return thread::current().name().unwrap().to_owned();
+    };
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{}", std::backtrace::Backtrace::capture());
+        eprintln!("{}", panic.to_string().replace('\n', " "));
+        process::exit(1);
+    }));
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = Some(MAX_OPEN_FILES.min(limit.maximum.unwrap_or(u64::MAX)));
+    setrlimit(Resource::Nofile, limit).unwrap();
+    // A new thread has not drawn its hash keys yet.
+    thread::spawn(move || {
+        fastrand::seed(seed);
+        start_log();
+        history(seed);
+        eprintln!("{PASSED}");
+        process::exit(0);
+    });
+    loop {
+        let before = STEP_MS.load(Ordering::Relaxed);
+        thread::sleep(harness::TIMEOUT);
+        let now = STEP_MS.load(Ordering::Relaxed);
+        assert!(now > before, "a task spins, or blocks without `runtime`");
+    }
+}
+
+fn start_log() {
+    let timer: fn(&mut Writer<'_>) -> fmt::Result =
+        |out| write!(out, "{:6}", STEP_MS.load(Ordering::Relaxed));
+    tracing_subscriber::fmt()
+        .with_env_filter(
+            EnvFilter::try_from_default_env()
+                .unwrap_or_else(|_| "info,turmoil=warn,turmoil::sim=info".into()),
+        )
+        .with_timer(timer)
+        .with_target(false)
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .init();
+}

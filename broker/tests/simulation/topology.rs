@@ -1,0 +1,246 @@
+//! The servers of a cluster and their configuration. All timeouts have their defaults.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+
+use broker::{BrokerConfig, BrokerSettings};
+use config::key::Redacted;
+use fastrand::Rng;
+use namesrv::NamesrvConfig;
+
+pub(crate) const BROKER_PORT: u16 = 10911;
+pub(crate) const GRPC_PORT: u16 = 8081;
+pub(crate) const NAME_SERVER_PORT: u16 = 9876;
+const CONTROLLER_PORT: u16 = 9878;
+const RAFT_PORT: u16 = 40911;
+
+pub(crate) const USER: &str = "application";
+pub(crate) const PASSWORD: &str = "secret-1";
+const BROKER_ACCOUNT: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-brokers"}"#;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// `single-master`, or with two groups `multi-master`.
+    Unreplicated,
+    FixedAsync,
+    FixedSync,
+    FailoverAsync,
+    FailoverPreferred,
+    FailoverRequired,
+    DLedger,
+}
+
+impl Mode {
+    pub(crate) fn has_controller(self) -> bool {
+        matches!(
+            self,
+            Self::FailoverAsync | Self::FailoverPreferred | Self::FailoverRequired
+        )
+    }
+
+    pub(crate) fn requires_two_copies(self) -> bool {
+        matches!(self, Self::FailoverRequired | Self::DLedger)
+    }
+
+    pub(crate) fn elects_master(self) -> bool {
+        self.has_controller() || self == Self::DLedger
+    }
+}
+
+/// `brokerId` in controller mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MemberIds {
+    /// As the operator sets them.
+    FromOne,
+    /// As in files that were written for fixed roles.
+    FromZero,
+    Unset,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ServerId {
+    NameServer(u8),
+    /// Its group, and its place in the group.
+    Broker(u8, u8),
+}
+
+impl ServerId {
+    pub(crate) fn group(self) -> Option<u8> {
+        match self {
+            Self::NameServer(_) => None,
+            Self::Broker(group, _) => Some(group),
+        }
+    }
+
+    pub(crate) fn ordinal(self) -> u8 {
+        let (Self::NameServer(ordinal) | Self::Broker(_, ordinal)) = self;
+        ordinal
+    }
+
+    /// A broker may move to another address later.
+    pub(crate) fn first_ip(self) -> IpAddr {
+        let (kind, group) = self.group().map_or((1, 0), |group| (2, group));
+        Ipv4Addr::new(10, kind, group, self.ordinal()).into()
+    }
+}
+
+pub(crate) fn group_name(group: u8) -> String {
+    format!("broker-{group}")
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Topology {
+    pub(crate) mode: Mode,
+    pub(crate) groups: u8,
+    pub(crate) replicas: u8,
+    pub(crate) member_ids: MemberIds,
+    /// `syncFlushTimeout`, or `None` for `ASYNC_FLUSH`.
+    pub(crate) sync_flush_timeout_ms: Option<u32>,
+    pub(crate) authenticates: bool,
+}
+
+impl Topology {
+    /// One group with the usual number of members.
+    pub(crate) fn of(mode: Mode) -> Self {
+        Self {
+            mode,
+            groups: 1,
+            replicas: match mode {
+                Mode::Unreplicated => 1,
+                Mode::DLedger => 3,
+                _ => 2,
+            },
+            member_ids: MemberIds::FromOne,
+            sync_flush_timeout_ms: None,
+            authenticates: false,
+        }
+    }
+
+    /// Any twelve seeds in a row have every mode.
+    pub(crate) fn draw(seed: u64, rng: &mut Rng) -> Self {
+        use MemberIds::{FromOne, FromZero, Unset};
+        let mode = match seed % 12 {
+            0 | 3 | 6 => Mode::DLedger,
+            1 | 7 => Mode::FailoverPreferred,
+            4 | 8 => Mode::FailoverRequired,
+            5 | 9 => Mode::FailoverAsync,
+            2 => Mode::FixedSync,
+            10 => Mode::FixedAsync,
+            _ => Mode::Unreplicated,
+        };
+        let has_third = mode.has_controller() && rng.u8(..3) == 0;
+        Self {
+            mode,
+            groups: 1 + u8::from(rng.u8(..4) == 0),
+            replicas: Self::of(mode).replicas + u8::from(has_third),
+            member_ids: rng.choice([FromOne, FromOne, FromZero, Unset]).unwrap(),
+            sync_flush_timeout_ms: rng.choice([None, None, Some(5_000), Some(1_500)]).unwrap(),
+            authenticates: rng.u8(..4) == 0,
+        }
+    }
+
+    /// Whether a group takes sends without any one of its members.
+    pub(crate) fn tolerates_one_failure(self) -> bool {
+        self.mode.elects_master() && (self.mode != Mode::FailoverRequired || self.replicas > 2)
+    }
+
+    pub(crate) fn name_servers(self) -> Vec<ServerId> {
+        let count = if self.mode.has_controller() { 3 } else { 2 };
+        (0..count).map(ServerId::NameServer).collect()
+    }
+
+    pub(crate) fn members(self, group: u8) -> Vec<ServerId> {
+        let member = |ordinal| ServerId::Broker(group, ordinal);
+        (0..self.replicas).map(member).collect()
+    }
+
+    pub(crate) fn brokers(self) -> Vec<ServerId> {
+        (0..self.groups).flat_map(|g| self.members(g)).collect()
+    }
+
+    pub(crate) fn servers(self) -> Vec<ServerId> {
+        [self.name_servers(), self.brokers()].concat()
+    }
+
+    pub(crate) fn name_server_list(self, port: u16) -> String {
+        let address = |id: &ServerId| format!("{}:{port}", id.first_ip());
+        Vec::from_iter(self.name_servers().iter().map(address)).join(";")
+    }
+
+    pub(crate) fn name_server_config(self, id: ServerId, root: &Path) -> NamesrvConfig {
+        NamesrvConfig {
+            bind_address: "0.0.0.0".to_owned(),
+            listen_port: NAME_SERVER_PORT,
+            enable_controller_in_namesrv: self.mode.has_controller(),
+            controller_d_leger_group: "controller".to_owned(),
+            controller_d_leger_peers: raft_peers(&self.name_servers(), CONTROLLER_PORT),
+            controller_d_leger_self_id: format!("n{}", id.ordinal()),
+            ..harness::name_server_config(root)
+        }
+    }
+
+    pub(crate) fn broker_settings(self, id: ServerId, ip: IpAddr, root: &Path) -> BrokerSettings {
+        let mut config = BrokerConfig {
+            broker_name: group_name(id.group().unwrap()),
+            broker_ip1: ip.to_string(),
+            broker_ip2: ip.to_string(),
+            namesrv_addr: self.name_server_list(NAME_SERVER_PORT),
+            store_path_root_dir: root.to_string_lossy().into_owned(),
+            http_port: 0,
+            grpc_server_port: GRPC_PORT,
+            auto_create_topic_enable: false,
+            slave_read_enable: true,
+            authentication_enabled: self.authenticates,
+            authorization_enabled: self.authenticates,
+            init_authentication_user: Redacted(format!(
+                r#"{{"username":"{USER}","password":"{PASSWORD}"}}"#
+            )),
+            inner_client_authentication_credentials: Redacted(BROKER_ACCOUNT.to_owned()),
+            ..BrokerConfig::default()
+        };
+        let mut properties = self.replication_properties(id)
+            + " mappedFileSizeCommitLog=65536 mappedFileSizeConsumeQueue=6000 maxMessageSize=4096 \
+               maxHashSlotNum=100 maxIndexNum=10000 tailRingBytes=1048576";
+        if let Some(timeout) = self.sync_flush_timeout_ms {
+            properties += &format!(" flushDiskType=SYNC_FLUSH syncFlushTimeout={timeout}");
+        }
+        let text = properties.replace(' ', "\n");
+        config.apply_file(root, text.as_bytes()).unwrap();
+        BrokerSettings::new(config).unwrap()
+    }
+
+    fn replication_properties(self, id: ServerId) -> String {
+        let (group, ordinal) = (id.group().unwrap(), id.ordinal());
+        let failover = |role: &str, copies: u8| {
+            let id = match self.member_ids {
+                MemberIds::FromOne => i32::from(ordinal) + 1,
+                MemberIds::FromZero => ordinal.into(),
+                MemberIds::Unset => -1,
+            };
+            format!(
+                "enableControllerMode=true controllerAddr={} totalReplicas={} brokerId={id} \
+                 brokerRole={role} minInSyncReplicas={copies}",
+                self.name_server_list(CONTROLLER_PORT),
+                self.replicas,
+            )
+        };
+        match self.mode {
+            Mode::FailoverAsync => failover("ASYNC_MASTER", 1),
+            Mode::FailoverPreferred => failover("SYNC_MASTER", 1),
+            Mode::FailoverRequired => failover("SYNC_MASTER", 2),
+            Mode::DLedger => format!(
+                "enableDLegerCommitLog=true dLegerGroup={} dLegerSelfId=n{ordinal} dLegerPeers={}",
+                group_name(group),
+                raft_peers(&self.members(group), RAFT_PORT),
+            ),
+            _ if ordinal > 0 => format!("brokerRole=SLAVE brokerId={ordinal}"),
+            Mode::FixedSync => "brokerRole=SYNC_MASTER".to_owned(),
+            Mode::FixedAsync | Mode::Unreplicated => "brokerRole=ASYNC_MASTER".to_owned(),
+        }
+    }
+}
+
+fn raft_peers(members: &[ServerId], port: u16) -> String {
+    let peer = |id: &ServerId| format!("n{}-{}:{port}", id.ordinal(), id.first_ip());
+    Vec::from_iter(members.iter().map(peer)).join(";")
+}
