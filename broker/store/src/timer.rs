@@ -567,17 +567,12 @@ impl TimerIndex {
 fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
     // A unit of the kind `Replaced` comes directly behind the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
-    units.dedup();
     let place = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
-    let mut kept: Vec<TimerIndexEntry> = Vec::with_capacity(units.len());
-    for unit in units {
-        if unit.kind != TimerRecordKind::Replaced {
-            kept.push(unit);
-        } else if kept.last().is_some_and(|last| place(last) == place(&unit)) {
-            kept.pop();
-        }
-    }
-    kept
+    // Apache's timer log may describe a record differently: it has no kind `Rolled`.
+    let of_record = units.chunk_by(|a, b| place(a) == place(b));
+    let last = of_record.filter_map(|units| units.last().copied());
+    last.filter(|unit| unit.kind != TimerRecordKind::Replaced)
+        .collect()
 }
 
 /// The directory of the index in a store.

@@ -480,11 +480,12 @@ impl TimerMessageService {
             (None, checkpoint) => {
                 let mut index = TimerIndex::open(dir, i64::MIN)?;
                 index.clear()?;
+                let has_checkpoint = checkpoint.is_some();
                 let checkpoint = checkpoint.unwrap_or_default();
                 let of_record = |phy_offset, _| self.record(phy_offset);
                 let (mut units, read_time_ms) =
                     upstream.read(checkpoint.read_time_ms, &of_record)?;
-                if self.settings.follows_rocksdb {
+                if self.settings.follows_rocksdb || !has_checkpoint {
                     // The whole timer topic is read instead.
                     units.clear();
                 }

@@ -171,6 +171,20 @@ fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
 }
 
 #[test]
+fn a_record_is_due_once_however_it_was_described() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut index = TimerIndex::open(directory.path().to_owned(), 0).unwrap();
+    let imported = message(MINUTE, 500);
+    let (mut rolled, mut without_hash) = (imported, imported);
+    (rolled.kind, without_hash.topic_hash) = (TimerRecordKind::Rolled, 0);
+    index.add(&[imported, rolled, without_hash]).unwrap();
+    assert_eq!(
+        index.take_due(MINUTE).unwrap(),
+        Some((MINUTE, vec![rolled]))
+    );
+}
+
+#[test]
 fn progress_is_believed_until_upstream_had_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let open = |power_lost, checkpoint: Option<&TimerCheckpoint>| {
