@@ -89,18 +89,36 @@ result() { # result NAME: prints the output of a background job until it ends, a
   [ "$(cat "$beside/$1.code" 2>/dev/null)" = 0 ]
 }
 
+run_program() { # run_program SCRIPT: runs a test program, and prints its output in one piece
+  bash "$1" >"$1.log" 2>&1 </dev/null
+  local code=$?
+  until mkdir "${1%/*}/printing" 2>/dev/null; do sleep 0.1; done
+  cat "$1.log"
+  [ "$code" = 0 ] || echo "error: ${1##*/} has exited with $code"
+  rmdir "${1%/*}/printing"
+  [ "$code" = 0 ]
+}
 unit_tests() { # also writes the time of each test to a file, slowest first
-  # With this variable, the test programs of a stable toolchain accept --report-time.
-  local runner='"env", "RUSTC_BOOTSTRAP=1"' times=$ROCKETCLUSTER_CACHE/test-times.txt code
+  local scripts=$beside/programs times=$ROCKETCLUSTER_CACHE/test-times.txt cores code
+  cores=$(getconf _NPROCESSORS_ONLN)
   # Stores go into memory where there is room and programs may run: one sync of a busy disk can take seconds.
   if mkdir -m 700 "$in_memory" 2>/dev/null && [ "$(df -Pk "$in_memory" | awk 'NR == 2 { print $4 }')" -ge $((4 << 20)) ] &&
     install -m 700 /dev/null "$in_memory/probe" && "$in_memory/probe" 2>/dev/null; then
-    runner+=", \"TMPDIR=$in_memory\""
+    local -x TMPDIR=$in_memory
   fi
-  # Most tests wait for something most of the time. Those that need a core take turns.
-  RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((3 * $(getconf _NPROCESSORS_ONLN)))} \
-    cargo test --workspace --locked --no-fail-fast --tests --config "target.'cfg(all())'.runner = [$runner]" \
-    -- -Z unstable-options --report-time 2>&1 | tee "$beside/tests"
+  mkdir "$scripts"
+  cargo test --workspace --locked --tests --config term.quiet=true \
+    --config "target.'cfg(all())'.runner = ['$PWD/tests/defer.sh', '$scripts']" || return
+  # The programs named `it` wait for real processes most of the time, so the others run meanwhile.
+  export -f run_program
+  # shellcheck disable=SC2016
+  local run=(bash -c 'run_program "$0"')
+  {
+    find "$scripts" -name 'it-*.sh' -print0 | RUST_TEST_THREADS=$((3 * cores)) xargs -0 -n 1 -P 2 "${run[@]}" &
+    find "$scripts" -name '*.sh' ! -name 'it-*' -print0 | RUST_TEST_THREADS=$cores xargs -0 -n 1 -P 2 "${run[@]}"
+    code=$?
+    wait $! && [ "$code" = 0 ]
+  } | tee "$beside/tests"
   code=$?
   sed -nE 's/^test (.*) \.\.\. .* <([0-9.]+)s>$/\2 \1/p' "$beside/tests" | sort -rn >"$times"
   printf '\nthe slowest tests, in seconds (all are in %s):\n' "$times"
@@ -108,8 +126,8 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   return "$code"
 }
 
-clusters() { # optimized, because that runs them about eight times as fast
-  local run=(cargo test --locked --profile simulation -p broker --test simulation --)
+clusters() {
+  local run=(cargo test --workspace --locked --test simulation --)
   SIMULATION_SEEDS=0..500 "${run[@]}" every_history && SIMULATION_SEEDS=0..24 "${run[@]}" --skip every_history
 }
 

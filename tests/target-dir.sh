@@ -11,7 +11,7 @@ ROCKETCLUSTER_CACHE=$work/cache
 for checkout in first second; do
   mkdir -p "$work/$checkout/src"
   cp "$root/rust-toolchain.toml" "$work/$checkout"
-  printf '[package]\nname = "probe"\nedition = "2024"\n[profile.system]\ninherits = "release"\n[profile.simulation]\ninherits = "dev"\n' >"$work/$checkout/Cargo.toml"
+  printf '[package]\nname = "probe"\nedition = "2024"\n[profile.system]\ninherits = "release"\n[profile.test]\nopt-level = 1\n' >"$work/$checkout/Cargo.toml"
   echo "fn main() { println!(\"$checkout\") }" >"$work/$checkout/src/main.rs"
   (cd "$work/$checkout" && cargo generate-lockfile --quiet --offline)
 done
@@ -19,7 +19,7 @@ for checkout in first second first; do
   (
     cd "$work/$checkout"
     use_target_dir .
-    for options in "" "--profile simulation" "--profile system" "--profile system --target host-tuple" "--release --target host-tuple"; do
+    for options in "" "--profile test" "--profile system" "--profile system --target host-tuple" "--release --target host-tuple"; do
       ran=$(cargo run --quiet $options)
       [ "$ran" = "$checkout" ] || { echo "error: cargo run $options in the $checkout checkout ran the code of the $ran" >&2; exit 1; }
     done

@@ -36,7 +36,7 @@ use_target_dir() {
     cd "$1" || exit
     last_checkout=$ROCKETCLUSTER_CACHE/last-checkout
     [ "$(cat "$last_checkout" 2>/dev/null)" != "$(pwd -P)" ] || exit 0
-    for profile in dev simulation system release; do
+    for profile in dev system release; do
       cargo clean --quiet --locked --workspace --profile "$profile" || exit
       cargo clean --quiet --locked --workspace --profile "$profile" --target host-tuple || exit
     done

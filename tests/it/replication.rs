@@ -1,13 +1,11 @@
 //! A master and its slave with a faulty network between them. At the end both must have all
 //! acknowledged messages.
-//!
-//! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` draws other faults.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use broker_core::leadership::Leadership;
@@ -15,11 +13,12 @@ use broker_core::node::role::MasterAddress;
 use config::broker::BrokerRole;
 use harness::proxy::{Direction, FaultProxy, NetworkFaults};
 use harness::{
-    AdjustableClock, TIMEOUT, env_number, eventually, seeded_rng, send_request, small_config,
+    AdjustableClock, TIMEOUT, apply, eventually, send_request, simulated_test, small_config,
 };
 use protocol::{RemotingCommand, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use store::Clock;
+use tokio::time::Instant;
 
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const TOPIC: &str = "T";
@@ -209,7 +208,7 @@ impl LoadGenerator {
         let task = |sender: usize| {
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
             let (client, address) = (pair.client.clone(), pair.master.state.node.address());
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 let mut codes = BTreeMap::new();
                 for n in 0.. {
                     if stop.load(Ordering::Relaxed) {
@@ -252,7 +251,7 @@ impl LoadGenerator {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
     let pair = MasterSlavePair::start(BrokerRole::SyncMaster, SILENCE_MS).await;
     let mut acknowledged = AckedMessages::new();
@@ -278,7 +277,7 @@ async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let mut acknowledged = AckedMessages::new();
@@ -294,7 +293,7 @@ async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_lost() {
     let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
     pair.send("first").await;
@@ -312,7 +311,7 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
         .set(Direction::ToServer, NetworkFaults { hold: true, ..long });
     let sends = (0..64).map(|n| {
         let (client, address) = (pair.client.clone(), pair.master.state.node.address());
-        tokio::spawn(async move { send(&client, &address, &format!("long-{n}")).await })
+        runtime::task::spawn(async move { send(&client, &address, &format!("long-{n}")).await })
     });
     let sends: Vec<_> = sends.collect();
     eventually(
@@ -345,7 +344,7 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_hear() {
     for direction in [Direction::ToServer, Direction::ToClient] {
         let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
@@ -371,7 +370,7 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let load = LoadGenerator::start(&pair);
@@ -413,12 +412,11 @@ fn random_faults(rng: &mut fastrand::Rng) -> NetworkFaults {
 }
 
 async fn run_random_faults(role: BrokerRole) {
-    let seconds = env_number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(3);
-    let mut rng = seeded_rng();
+    let mut rng = fastrand::Rng::new();
     let pair = MasterSlavePair::start(role, SILENCE_MS).await;
     pair.set_slave_timeout(SLAVE_TIMEOUT_MS);
     let load = LoadGenerator::start(&pair);
-    let end = Instant::now() + Duration::from_secs(seconds);
+    let end = Instant::now() + Duration::from_secs(3);
     while Instant::now() < end {
         for proxy in [&pair.stream, &pair.main] {
             proxy.set(Direction::ToServer, random_faults(&mut rng));
@@ -445,17 +443,17 @@ async fn run_random_faults(role: BrokerRole) {
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_storm_of_faults_under_a_synchronous_master_loses_nothing() {
     run_random_faults(BrokerRole::SyncMaster).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_storm_of_faults_under_an_asynchronous_master_loses_nothing() {
     run_random_faults(BrokerRole::AsyncMaster).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
     const HOUR_MS: i64 = 3_600_000;
     let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;

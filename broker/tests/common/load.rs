@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::eventually;
 use protocol::header::SendMessageRequestHeader;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 pub(crate) const TOPIC: &str = "LoadTest";
 pub(crate) const QUEUES: i32 = 4;
@@ -71,7 +72,9 @@ impl LoadGenerator {
     pub(crate) fn start(addresses: &[String], senders: u64) -> Self {
         let seen = Arc::<LoadState>::default();
         let senders = (0..senders)
-            .map(|sender| tokio::spawn(send_on(addresses.to_vec(), sender, Arc::clone(&seen))))
+            .map(|sender| {
+                runtime::task::spawn(send_on(addresses.to_vec(), sender, Arc::clone(&seen)))
+            })
             .collect();
         Self { seen, senders }
     }

@@ -1,24 +1,32 @@
 //! A member of a group that elects its master.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use harness::simulation::SimulatedServer;
+use harness::{eventually_blocking, is_simulated};
+use rustix::process::{Pid, Signal, kill_process};
 use store::{Disk, SystemClock};
 
 use crate::common::process::BrokerProcess;
+
+enum MemberProcess {
+    Real(BrokerProcess),
+    Simulated(SimulatedServer),
+}
 
 pub(crate) struct TestMember {
     pub(crate) name: String,
     pub(crate) conf: PathBuf,
     pub(crate) store: PathBuf,
     pub(crate) address: String,
-    /// The hosts file with the addresses of the other members.
-    pub(crate) hosts: Option<PathBuf>,
-    pub(crate) process: Option<BrokerProcess>,
+    /// Ports of other members, and the proxies through which a simulated member reaches them.
+    pub(crate) proxies: Vec<(SocketAddr, SocketAddr)>,
+    process: Option<MemberProcess>,
     /// Set if the member runs in this process, where the test can make its disk fail.
     pub(crate) here: Option<Arc<Broker>>,
     is_frozen: AtomicBool,
@@ -32,25 +40,40 @@ impl TestMember {
             store: dir.join(&name),
             name,
             address: format!("127.0.0.1:{port}"),
-            hosts: None,
+            proxies: Vec::new(),
             process: None,
             here: None,
             is_frozen: AtomicBool::new(false),
         }
     }
 
+    /// Starts a process, which is simulated if the test is.
     pub(crate) fn start(&mut self) {
         *self.is_frozen.get_mut() = false;
-        self.process = Some(BrokerProcess::start(&self.conf, self.hosts.as_deref()));
+        self.kill();
+        self.process = Some(if is_simulated() {
+            let settings = self.prepare_start();
+            MemberProcess::Simulated(SimulatedServer::start(&self.proxies, async move {
+                let broker = Broker::start(settings).await.unwrap();
+                move || async move { broker.shutdown().await }
+            }))
+        } else {
+            MemberProcess::Real(BrokerProcess::start(&self.conf))
+        });
     }
 
     pub(crate) async fn start_here(&mut self, disk: Arc<dyn Disk>) {
+        let broker = Broker::start_on_disk(self.prepare_start(), Arc::new(SystemClock), disk);
+        self.here = Some(broker.await.unwrap());
+    }
+
+    fn prepare_start(&self) -> BrokerSettings {
+        // A simulated process that was killed still has its lock on the old file.
+        let _ = fs::remove_file(self.store.join("lock"));
         let mut config = BrokerConfig::default();
         let text = fs::read(&self.conf).unwrap();
         config.apply_file(&self.conf, &text).unwrap();
-        let settings = BrokerSettings::new(config).unwrap();
-        let broker = Broker::start_on_disk(settings, Arc::new(SystemClock), disk).await;
-        self.here = Some(broker.unwrap());
+        BrokerSettings::new(config).unwrap()
     }
 
     pub(crate) fn runs(&self) -> bool {
@@ -62,45 +85,34 @@ impl TestMember {
         self.is_frozen.load(Ordering::Relaxed)
     }
 
-    fn pid(&self) -> Pid {
-        Pid::from_child(&self.process.as_ref().unwrap().0)
-    }
-
     pub(crate) fn signal(&self, signal: Signal) {
         if [Signal::STOP, Signal::CONT].contains(&signal) {
             self.is_frozen
                 .store(signal == Signal::STOP, Ordering::Relaxed);
         }
-        kill_process(self.pid(), signal).unwrap();
-    }
-
-    /// Whether SIGSTOP has reached every thread since the last call. Before that, some threads may
-    /// still handle requests.
-    pub(crate) fn has_stopped(&self) -> bool {
-        waitpid(
-            Some(self.pid()),
-            WaitOptions::UNTRACED | WaitOptions::NOHANG,
-        )
-        .unwrap()
-        .is_some_and(|(_, status)| status.stopped())
+        match self.process.as_ref().unwrap() {
+            MemberProcess::Real(real) => kill_process(Pid::from_child(&real.0), signal).unwrap(),
+            MemberProcess::Simulated(server) => server.signal(signal),
+        }
     }
 
     /// Whether the process has ended by itself.
     pub(crate) fn has_ended(&mut self) -> bool {
-        let process = self.process.as_mut();
-        process.is_none_or(|p| p.0.try_wait().unwrap().is_some())
+        self.process.as_mut().is_none_or(|process| match process {
+            MemberProcess::Real(real) => real.0.try_wait().unwrap().is_some(),
+            MemberProcess::Simulated(server) => server.has_ended(),
+        })
     }
 
     /// Waits until the process ends by itself.
     pub(crate) fn wait(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.0.wait();
-        }
+        eventually_blocking("the member ends", || self.has_ended());
+        self.process = None;
     }
 
     pub(crate) fn kill(&mut self) {
-        if let Some(process) = self.process.take() {
-            process.kill();
+        if let Some(MemberProcess::Real(real)) = self.process.take() {
+            real.kill();
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::maybe_done;
@@ -11,6 +11,7 @@ use harness::{TIMEOUT, eventually};
 use protocol::RemotingCommand;
 use remoting::RemotingClient;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::common::load::{message, read_all};
 
@@ -33,7 +34,7 @@ impl OrderedProducer {
         let (count, stop) = Default::default();
         let task = produce(address.to_owned(), Arc::clone(&count), Arc::clone(&stop));
         Self {
-            task: tokio::spawn(task),
+            task: runtime::task::spawn(task),
             count,
             stop,
         }

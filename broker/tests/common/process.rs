@@ -6,8 +6,6 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use remoting::resolver::HOSTS_FILE_ENV;
-
 /// Lines of the log that a failed test prints.
 const LOG_LINES: usize = 60;
 
@@ -16,14 +14,9 @@ const LOG_LINES: usize = 60;
 pub(crate) struct BrokerProcess(pub(crate) Child, Arc<Mutex<VecDeque<String>>>);
 
 impl BrokerProcess {
-    /// Starts `mqbroker` and waits for its line after the start. `hosts` is a hosts file for the
-    /// names of other brokers.
-    pub(crate) fn start(conf: &Path, hosts: Option<&Path>) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_mqbroker"));
-        if let Some(hosts) = hosts {
-            command.env(HOSTS_FILE_ENV, hosts);
-        }
-        let mut child = command
+    /// Starts `mqbroker` and waits for its line after the start.
+    pub(crate) fn start(conf: &Path) -> Self {
+        let mut child = Command::new(env!("CARGO_BIN_EXE_mqbroker"))
             .arg("-c")
             .arg(conf)
             .env_remove("NAMESRV_ADDR")
@@ -31,11 +24,11 @@ impl BrokerProcess {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let said = BufReader::new(child.stderr.take().unwrap()).lines();
+        let stderr = BufReader::new(child.stderr.take().unwrap()).lines();
         let log = Arc::new(Mutex::new(VecDeque::new()));
         let kept = Arc::clone(&log);
-        let said = std::thread::spawn(move || {
-            for line in said.map_while(Result::ok) {
+        let reader = std::thread::spawn(move || {
+            for line in stderr.map_while(Result::ok) {
                 let mut kept = kept.lock().unwrap();
                 kept.push_back(line);
                 if kept.len() > LOG_LINES {
@@ -52,7 +45,7 @@ impl BrokerProcess {
         if !up {
             let log = Arc::clone(&process.1);
             drop(process);
-            said.join().unwrap();
+            reader.join().unwrap();
             let last = log.lock().unwrap().pop_back().unwrap_or_default();
             panic!("the broker of {} ended: {last}", conf.display());
         }

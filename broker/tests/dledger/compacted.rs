@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use harness::{TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::body::TopicConfig;
 use protocol::response_code;
 use remoting::client::RemotingClient;
@@ -16,7 +16,7 @@ const STATE: &str = "state";
 const LIGHT: &str = "%LMQ%all";
 const KEYS: usize = 40;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn the_newest_message_of_each_key_stays_on_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let more =

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use admin::{AdminClient, MessageExt};
-use harness::{TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::{RemotingCommand, request_code};
 use remoting::client::RemotingClient;
 
@@ -28,7 +28,7 @@ async fn arrived(admin: &AdminClient, address: &str, topic: &str, offset: i64) -
     found.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let more = "messageDelayLevel=1s 1s 1s 1s 1s 1s\n";
@@ -80,7 +80,7 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -123,7 +123,7 @@ async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_new_leader_has_the_reset_and_the_request_mode_that_were_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;

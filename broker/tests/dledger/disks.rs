@@ -2,13 +2,15 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Condvar, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use broker::Broker;
-use harness::{GroupTimeouts, TIMEOUT, eventually};
+use harness::{apply, eventually, simulated_test};
 use protocol::body::DLedgerStatus;
+use runtime::sync::{Condvar, Mutex};
 use store::{Disk, RealDisk};
+use tokio::time::Instant;
 
 use crate::group::DLedgerCluster;
 
@@ -34,26 +36,23 @@ pub(crate) struct DiskFaults {
 /// A disk that the test can make fail and repair.
 #[derive(Default)]
 pub(crate) struct FaultyDisk {
-    ills: Mutex<DiskFaults>,
+    faults: Mutex<DiskFaults>,
     changed: Condvar,
 }
 
 impl FaultyDisk {
-    pub(crate) fn set(&self, ills: DiskFaults) {
-        *self.ills.lock().unwrap() = ills;
+    pub(crate) fn set(&self, faults: DiskFaults) {
+        *self.faults.lock() = faults;
         self.changed.notify_all();
     }
 
     /// Returns when the operation is allowed, or fails.
-    fn passes(&self, ill: impl Fn(&DiskFaults) -> DiskFault) -> io::Result<()> {
-        let hangs = |ills: &mut DiskFaults| ill(ills) == DiskFault::Hangs;
-        let ills = self.ills.lock().unwrap();
-        // The wait has a limit, so that a failed test ends.
-        let (ills, _) = self
-            .changed
-            .wait_timeout_while(ills, 2 * TIMEOUT, hangs)
-            .unwrap();
-        match ill(&ills) {
+    fn passes(&self, fault: impl Fn(&DiskFaults) -> DiskFault) -> io::Result<()> {
+        let mut faults = self.faults.lock();
+        while fault(&faults) == DiskFault::Hangs {
+            self.changed.wait(&mut faults);
+        }
+        match fault(&faults) {
             DiskFault::Fails(error) => Err(io::Error::from_raw_os_error(error)),
             _ => Ok(()),
         }
@@ -62,12 +61,12 @@ impl FaultyDisk {
 
 impl Disk for FaultyDisk {
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-        self.passes(|ills| ills.write)?;
+        self.passes(|faults| faults.write)?;
         RealDisk.write_at(file, buffers, position)
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
-        self.passes(|ills| ills.sync)?;
+        self.passes(|faults| faults.sync)?;
         RealDisk.sync_data(file)
     }
 }
@@ -82,8 +81,7 @@ async fn group(
     } else {
         "preferredLeaderId=n1\n"
     };
-    let mut cluster =
-        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir, 3, "SYNC_FLUSH", preferred).await;
+    let mut cluster = DLedgerCluster::prepare(dir, 3, "SYNC_FLUSH", preferred).await;
     let disk = Arc::new(FaultyDisk::default());
     let on = Arc::clone(&disk) as Arc<dyn Disk>;
     cluster.nodes[0].start_here(on).await;
@@ -94,7 +92,7 @@ async fn group(
 }
 
 /// The disk fails while messages are sent. The others continue, and a restart repairs the member.
-async fn a_disk_fails(leads: bool, ills: DiskFaults) {
+async fn a_disk_fails(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, disk, sick) = group(dir.path(), leads).await;
     let load = cluster.load();
@@ -102,7 +100,7 @@ async fn a_disk_fails(leads: bool, ills: DiskFaults) {
         .leader(|s| (s.self_id == "n0") == leads && s.members.iter().all(|m| m.sure))
         .await;
     load.acknowledged(100).await;
-    disk.set(ills);
+    disk.set(faults);
     eventually("a member whose disk failed is not ready", async || {
         sick.ready().is_err()
     })
@@ -123,7 +121,7 @@ async fn a_disk_fails(leads: bool, ills: DiskFaults) {
 
 /// The disk accepts nothing for a while. The others must continue, and the member must not become
 /// leader meanwhile. Afterwards it takes part again.
-async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: DiskFaults) {
+async fn a_disk_takes_nothing_for_a_while(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), leads).await;
     let load = cluster.load();
@@ -132,7 +130,7 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: DiskFaults) {
         .await;
     load.acknowledged(100).await;
     load.longest_gap();
-    disk.set(ills);
+    disk.set(faults);
     eventually(
         "a member whose disk takes nothing is not ready",
         async || sick.ready().is_err(),
@@ -171,57 +169,57 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: DiskFaults) {
     cluster.end().await;
 }
 
-pub(crate) fn write(ill: DiskFault) -> DiskFaults {
+pub(crate) fn write(fault: DiskFault) -> DiskFaults {
     DiskFaults {
-        write: ill,
+        write: fault,
         ..DiskFaults::default()
     }
 }
 
-fn sync(ill: DiskFault) -> DiskFaults {
+fn sync(fault: DiskFault) -> DiskFaults {
     DiskFaults {
-        sync: ill,
+        sync: fault,
         ..DiskFaults::default()
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_leader_that_cannot_sync_its_disk_makes_room_for_another() {
     a_disk_fails(true, sync(DiskFault::Fails(EIO))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_leader_that_cannot_write_its_disk_makes_room_for_another() {
     a_disk_fails(true, write(DiskFault::Fails(EIO))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_follower_that_cannot_sync_its_disk_holds_nobody_up() {
     a_disk_fails(false, sync(DiskFault::Fails(EIO))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_follower_that_cannot_write_its_disk_holds_nobody_up() {
     a_disk_fails(false, write(DiskFault::Fails(EIO))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_leader_whose_disk_is_full_makes_room_for_another_until_there_is_room() {
     a_disk_takes_nothing_for_a_while(true, write(DiskFault::Fails(ENOSPC))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_follower_whose_disk_is_full_holds_nobody_up_and_goes_on_when_there_is_room() {
     a_disk_takes_nothing_for_a_while(false, write(DiskFault::Fails(ENOSPC))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_leader_whose_writes_hang_makes_room_for_another_until_they_return() {
     a_disk_takes_nothing_for_a_while(true, write(DiskFault::Hangs)).await;
 }
 
 /// The group's own thread hangs here, so the member cannot react itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), true).await;
@@ -257,17 +255,17 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_leader_whose_syncs_hang_makes_room_for_another_until_they_return() {
     a_disk_takes_nothing_for_a_while(true, sync(DiskFault::Hangs)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_follower_whose_writes_hang_holds_nobody_up_and_goes_on_when_they_return() {
     a_disk_takes_nothing_for_a_while(false, write(DiskFault::Hangs)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test!)]
 async fn a_follower_whose_syncs_hang_holds_nobody_up_and_goes_on_when_they_return() {
     a_disk_takes_nothing_for_a_while(false, sync(DiskFault::Hangs)).await;
 }

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use harness::eventually;
+use harness::{apply, eventually, simulated_test};
 
 use crate::group::DLedgerCluster;
 
 /// Keys that must differ, because three members run on one machine. Of a duplicate key the last
 /// value counts.
-const OF_THIS_MACHINE: [&str; 10] = [
+const OF_THIS_MACHINE: [&str; 9] = [
     "namesrvAddr",
     "brokerIP1",
     "bindAddress",
@@ -20,11 +20,9 @@ const OF_THIS_MACHINE: [&str; 10] = [
     "dLegerPeers",
     // This one is set so that the test can read from each member.
     "slaveReadEnable",
-    // See `GroupTimeouts`.
-    "electionTimeoutMs",
 ];
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use harness::{RecordingClient, TIMEOUT, eventually, json_body, pull_request, request};
+use harness::{
+    RecordingClient, TIMEOUT, apply, eventually, json_body, pull_request, request, simulated_test,
+};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::RemotingClient;
 use rustix::process::Signal;
@@ -51,7 +53,7 @@ async fn lock(at: &RecordingClient, code: i32, group: &str, client_id: &str) -> 
     String::from_utf8_lossy(&response.body).contains("queueId")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_route() {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, first) = group(&dir, "shutdownDrainMs=2000\n").await;
@@ -59,7 +61,7 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
     let producer = OrderedProducer::start(&cluster.nodes[first].address);
     let stop = Arc::new(AtomicBool::new(false));
     let (admin, stopped) = (cluster.admin.clone(), Arc::clone(&stop));
-    let router = tokio::spawn(async move {
+    let router = runtime::task::spawn(async move {
         while !stopped.load(Ordering::Relaxed) {
             let route = admin.topic_route(TOPIC).await.unwrap().unwrap();
             let has_master = route.broker_datas[0].broker_addrs.contains_key(&0);
@@ -94,7 +96,7 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     let dir = tempfile::tempdir().unwrap();
     let more = "transactionCheckInterval=100\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
@@ -163,11 +165,10 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
 }
 
 /// The refusal comes after an election timeout, in which the request waits for a later term.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_request_for_the_master_of_this_term_goes_no_further() {
     let dir = tempfile::tempdir().unwrap();
-    let timeout = "electionTimeoutMs=6000\n";
-    let (cluster, leader) = group(&dir, timeout).await;
+    let (cluster, leader) = group(&dir, "").await;
     let follower = client(&cluster, (leader + 1) % 3);
     served(&follower, numbered(1)).await;
     let term = cluster.status(leader).await.unwrap().term;
@@ -178,7 +179,7 @@ async fn a_request_for_the_master_of_this_term_goes_no_further() {
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, first) = group(&dir, "").await;
@@ -212,7 +213,7 @@ async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() 
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_rebalance() {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, first) = group(&dir, "").await;
@@ -274,7 +275,7 @@ async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_reba
 
 /// The operator lends the Service of a member that is away. A connection that is made meanwhile
 /// stays with the other member, also when the first one has become master.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader) = group(&dir, "").await;

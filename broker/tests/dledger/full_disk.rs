@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use harness::{apply, simulated_test};
+
 use crate::disks::{DiskFault, DiskFaults, ENOSPC, FaultyDisk, write};
 use crate::group::DLedgerCluster;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_follower_without_room_goes_on_voting_and_goes_on_when_there_is_room() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster =

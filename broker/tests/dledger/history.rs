@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use admin::AdminClient;
 use harness::eventually;
@@ -17,6 +17,7 @@ use protocol::message::MessageId;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::common::load::{
     CALL_LIMIT, FoundMessages, QUEUES, QueuePosition, TOPIC, message, place,
@@ -102,12 +103,12 @@ impl HistoryRecorder {
         let mut tasks = Vec::new();
         for (at, member) in members.iter().enumerate() {
             let reader = read_on(member.clone(), at, Arc::clone(&recorded));
-            tasks.push(tokio::spawn(reader));
+            tasks.push(runtime::task::spawn(reader));
         }
         for sender in 0..ROAMING + members.len() {
             let only = sender.checked_sub(ROAMING);
             let sending = send_on(members.to_vec(), sender, only, Arc::clone(&recorded));
-            tasks.push(tokio::spawn(sending));
+            tasks.push(runtime::task::spawn(sending));
         }
         Self { recorded, tasks }
     }

@@ -1,11 +1,11 @@
 //! Leaders that are killed, stopped or hang, and return.
 
 use std::fs;
-use std::time::Instant;
 
-use harness::{GroupTimeouts, eventually};
+use harness::{GroupTimeouts, apply, eventually, simulated_test};
 use protocol::body::{DLedgerState, DLedgerStatus};
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use crate::group::{DLedgerCluster, SENDERS};
 
@@ -42,12 +42,12 @@ async fn nothing_acknowledged_is_lost_when_leaders_are_killed_and_synced_disks_a
     leaders_die("SYNC_FLUSH").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn nothing_acknowledged_is_lost_when_leaders_are_killed_without_synced_disks() {
     leaders_die("ASYNC_FLUSH").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_everybody() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
@@ -124,7 +124,7 @@ async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_emp
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_preferred_leader_takes_the_leadership_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster =

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use harness::eventually;
+use harness::{apply, eventually, simulated_test};
 use store::DoubleBufferedFile;
 
 use crate::group::DLedgerCluster;
@@ -10,7 +10,7 @@ use crate::group::DLedgerCluster;
 /// Position of the boot id in a member's state file.
 const BOOT_ID: usize = 8;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_sync_flush() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;

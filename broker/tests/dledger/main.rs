@@ -1,5 +1,5 @@
-//! Dledger groups whose members are processes of their own. Whichever member fails, all
-//! acknowledged messages must survive.
+//! Dledger groups whose members are processes of their own, simulated in most tests. Whichever
+//! member fails, all acknowledged messages must survive.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
@@ -16,7 +16,6 @@ mod filling_disk;
 mod forwarding;
 mod full_disk;
 mod group;
-#[cfg(target_os = "linux")]
 mod history;
 mod leaders;
 mod lost;
@@ -27,8 +26,7 @@ mod metadata;
 mod old_namesrv;
 #[path = "../common/ordered_producer.rs"]
 mod ordered_producer;
-#[cfg(target_os = "linux")]
-mod partitions; // needs all addresses of 127.0.0.0/8
+mod partitions;
 mod pops;
 mod settings;
 mod stopped;

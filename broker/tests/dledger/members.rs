@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use harness::eventually;
+use harness::{apply, eventually, simulated_test};
 use protocol::body::DLedgerStatus;
 
 use crate::group::DLedgerCluster;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
     let dir = tempfile::tempdir().unwrap();
     // The fourth member has files like the other three, but does not belong to the group yet.

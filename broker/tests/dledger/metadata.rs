@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use admin::{AdminClient, AdminError};
-use harness::{GroupTimeouts, TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
@@ -202,7 +202,7 @@ async fn leaders_die_at_once(flush: &str) {
         // Sends one more change, and kills the leader before the response.
         let last = MetadataOperation::some(&mut random);
         let client = harness::admin_client("");
-        let asked = tokio::spawn({
+        let asked = runtime::task::spawn({
             let (last, address) = (last.clone(), address.clone());
             async move { last.ask(&client, &address).await.is_ok() }
         });
@@ -231,17 +231,17 @@ async fn leaders_die_at_once(flush: &str) {
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn no_acknowledged_change_is_forgotten_when_leaders_die_at_once_with_synced_disks() {
     leaders_die_at_once("SYNC_FLUSH").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn no_acknowledged_change_is_forgotten_when_leaders_die_at_once_without_synced_disks() {
     leaders_die_at_once("ASYNC_FLUSH").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -273,7 +273,7 @@ async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn the_mapping_of_a_static_topic_outlives_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -301,13 +301,10 @@ async fn the_mapping_of_a_static_topic_outlives_its_leader() {
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_everywhere() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster =
-        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir.path(), 3, "ASYNC_FLUSH", "")
-            .await
-            .started();
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
     let leader = cluster.taking().await;
     let address = cluster.nodes[leader].address.clone();
@@ -331,7 +328,7 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
         MetadataOperation::NoGroup("group-left".into()),
     ];
     let admin = &cluster.admin;
-    let responses = at_once(changes.iter().map(|c| c.ask(admin, &address))).await;
+    let responses = futures::future::join_all(changes.iter().map(|c| c.ask(admin, &address))).await;
     let mut in_doubt = 0;
     for (response, change) in responses.into_iter().zip(&changes) {
         let refused = response.expect_err("nobody else heard of it");
@@ -367,28 +364,6 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     cluster.end().await;
 }
 
-/// Runs all of these at the same time.
-async fn at_once<T>(all: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut all: Vec<_> = all.map(Box::pin).collect();
-    let mut done: Vec<Option<T>> = all.iter().map(|_| None).collect();
-    std::future::poll_fn(|context| {
-        for (future, done) in all.iter_mut().zip(&mut done) {
-            if done.is_none()
-                && let std::task::Poll::Ready(value) = future.as_mut().poll(context)
-            {
-                *done = Some(value);
-            }
-        }
-        if done.iter().all(Option::is_some) {
-            std::task::Poll::Ready(())
-        } else {
-            std::task::Poll::Pending
-        }
-    })
-    .await;
-    done.into_iter().flatten().collect()
-}
-
 fn create_all(topics: Vec<TopicConfig>) -> RemotingCommand {
     RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC_LIST).json_body(
         &CreateTopicListRequestBody {
@@ -397,7 +372,7 @@ fn create_all(topics: Vec<TopicConfig>) -> RemotingCommand {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn two_thousand_topics_made_at_once_are_there_after_the_leader_s_death() {
     const TOPICS: i32 = 2_000;
     let dir = tempfile::tempdir().unwrap();
@@ -406,10 +381,8 @@ async fn two_thousand_topics_made_at_once_are_there_after_the_leader_s_death() {
     let leader = cluster.taking().await;
     let address = cluster.nodes[leader].address.clone();
     let topic = |n: i32| TopicConfig::new(format!("topic-{n}"), 1 + n % 7, 6);
-    let began = Instant::now();
     let request = create_all((0..TOPICS).map(topic).collect());
     cluster.admin.call(&address, request).await.unwrap();
-    println!("{TOPICS} topics in one request: {:?}", began.elapsed());
     cluster.nodes[leader].kill();
     let next = cluster.taking().await;
     let wanted: MetadataRows = (0..TOPICS)
@@ -424,18 +397,17 @@ async fn two_thousand_topics_made_at_once_are_there_after_the_leader_s_death() {
 
 /// Makes every file of the log look old, so that retention deletes it.
 pub(crate) fn expire_log(node: &TestMember) {
-    let long_ago = SystemTime::now() - Duration::from_secs(2 * 3_600);
     for file in fs::read_dir(node.store.join(format!("dledger-{}", node.name))).unwrap() {
         let path = file.unwrap().path();
         let opened = File::options().write(true).open(&path);
         // Retention may have deleted the file already.
         if let Ok(file) = opened {
-            file.set_modified(long_ago).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entries_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let more = "fileReservedTime=1\ncleanResourceInterval=50\n";
@@ -527,7 +499,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_delayed_once() {
     const DELAYED: usize = 8;
     const CONSUMED: i64 = 7;
@@ -621,7 +593,7 @@ fn to_queue(queue: &str, topic: &str, body: &str) -> RemotingCommand {
     message
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member() {
     const NAME: &str = "topic-anew";
     let dir = tempfile::tempdir().unwrap();
@@ -682,7 +654,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     const NAME: &str = "topic-anew";
     let dir = tempfile::tempdir().unwrap();
@@ -712,12 +684,12 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
         end.await.is_ok_and(|end| end == 1)
     })
     .await;
-    let noted = || fs::metadata(store.join("offsets")).and_then(|m| m.modified());
-    let (shown, mut sent) = (SystemTime::now(), 1);
+    let noted = || fs::read(store.join("offsets")).ok();
+    let (before, mut sent) = (noted(), 1);
     eventually("it noted how far its queues reach", async || {
         send(sent).await;
         sent += 1;
-        noted().is_ok_and(|at| at > shown)
+        noted() != before
     })
     .await;
     cluster.nodes[follower].kill();
@@ -753,7 +725,7 @@ fn newest(acknowledged: &AcknowledgedMessages) -> BTreeMap<u64, u64> {
     newest
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -787,7 +759,7 @@ async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() 
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -856,7 +828,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
 }
 
 /// The directory was used by a broker in another mode before.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn what_the_files_said_before_the_first_start_is_known_to_the_whole_group() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use harness::eventually;
+use harness::{apply, eventually, simulated_test};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::connection::RemotingRequestView;
 use remoting::server::{self, RemotingService, ServerConfig};
+use runtime::net::BoundListener;
 use rustix::process::Signal;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::group::DLedgerCluster;
@@ -68,26 +68,26 @@ impl RemotingService for OldNameServer {
             return response.encode(out);
         }
         let connection = Arc::clone(connection);
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             tokio::time::sleep(SLOW).await;
             connection.send(&response);
         });
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
     let dir = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = BoundListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     let (names, stop) = (Arc::new(OldNameServer::default()), CancellationToken::new());
     let serving = server::serve(
-        listener.into(),
+        listener.register().unwrap(),
         ServerConfig::default(),
         Arc::clone(&names),
         stop.clone(),
     );
-    let serving = tokio::spawn(serving);
+    let serving = runtime::task::spawn(serving);
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
     for node in &mut cluster.nodes {
         let text = fs::read_to_string(&node.conf).unwrap();

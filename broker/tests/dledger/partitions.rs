@@ -1,74 +1,51 @@
 //! Members with a faulty network. There is a proxy for each pair of members and each direction, so
 //! every link can be cut, held, slowed down or torn separately. Meanwhile senders and readers
 //! record what they observe.
-//!
-//! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` draws other faults.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::proxy::{Direction, FaultProxy, NetworkFaults};
-use harness::{GroupTimeouts, TIMEOUT, env_number, eventually, seeded_rng};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::body::DLedgerState;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use crate::common::load::{message, read_all};
 use crate::group::DLedgerCluster;
 use crate::history::HistoryRecorder;
 
 const MEMBERS: usize = 3;
-/// Elections that a busy machine may cause in a test without faults. A member that disturbs the
-/// others would cause more.
-const ELECTIONS_OF_A_BUSY_MACHINE: i64 = 3;
+const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
 /// Several election timeouts: a member that would disturb the others has done so by then.
-const A_WHILE: Duration = Duration::from_millis(1200);
+const A_WHILE: Duration = Duration::from_secs(5);
 
 /// The proxies, by sender and receiver.
 struct ProxyNetwork(BTreeMap<(usize, usize), FaultProxy>);
 
 impl ProxyNetwork {
-    /// Puts proxies between the members of a group that is not running yet. Each member gets a
-    /// hosts file with the proxies' addresses.
-    async fn between(dir: &Path, cluster: &mut DLedgerCluster) -> Self {
+    /// Puts proxies between the members of a group that is not running yet.
+    async fn between(cluster: &mut DLedgerCluster) -> Self {
         let text = fs::read_to_string(&cluster.nodes[0].conf).unwrap();
         let peers = text
             .lines()
             .find_map(|l| l.strip_prefix("dLegerPeers="))
             .unwrap();
-        let ports: Vec<u16> = peers
-            .split(';')
-            .map(|peer| peer.rsplit_once(':').unwrap().1.parse().unwrap())
-            .collect();
-        let named: Vec<String> = (0..)
-            .zip(&ports)
-            .map(|(k, port)| format!("n{k}-member{k}:{port}"))
-            .collect();
-        let mut ways = BTreeMap::new();
-        for from in 0..ports.len() {
-            let mut hosts = String::new();
-            for (to, port) in ports.iter().enumerate() {
-                let mut ip = Ipv4Addr::LOCALHOST;
-                let member = SocketAddr::from((ip, *port));
-                if to != from {
-                    ip = Ipv4Addr::new(127, 0, 10 + from as u8, 1 + to as u8);
-                    let way = FaultProxy::start_at(SocketAddr::from((ip, *port)), member);
-                    ways.insert((from, to), way.await.unwrap());
-                }
-                hosts.push_str(&format!("{ip} member{to}\n"));
+        let mut proxies = BTreeMap::new();
+        for (to, peer) in peers.split(';').enumerate() {
+            let peer: SocketAddr = peer.split_once('-').unwrap().1.parse().unwrap();
+            for from in (0..MEMBERS).filter(|from| *from != to) {
+                let proxy = FaultProxy::start(peer.ip(), peer).await.unwrap();
+                cluster.nodes[from].proxies.push((peer, proxy.address()));
+                proxies.insert((from, to), proxy);
             }
-            let file = dir.join(format!("hosts-{from}"));
-            fs::write(&file, hosts).unwrap();
-            let node = &mut cluster.nodes[from];
-            let text = fs::read_to_string(&node.conf).unwrap();
-            fs::write(&node.conf, text.replace(peers, &named.join(";"))).unwrap();
-            node.hosts = Some(file);
         }
-        Self(ways)
+        Self(proxies)
     }
 
     fn set(&self, from: usize, to: usize, faults: NetworkFaults) {
@@ -93,8 +70,8 @@ impl ProxyNetwork {
 
     /// Removes the faults. Held data now arrives.
     fn heal(&self) {
-        for way in self.0.values() {
-            way.heal();
+        for proxy in self.0.values() {
+            proxy.heal();
         }
     }
 }
@@ -110,15 +87,8 @@ impl PartitionFixture {
     /// Starts a group in which all members are in sync, with running senders.
     async fn start(flush: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut cluster = DLedgerCluster::prepare_with(
-            GroupTimeouts::Default,
-            directory.path(),
-            MEMBERS,
-            flush,
-            "",
-        )
-        .await;
-        let network = ProxyNetwork::between(directory.path(), &mut cluster).await;
+        let mut cluster = DLedgerCluster::prepare(directory.path(), MEMBERS, flush, "").await;
+        let network = ProxyNetwork::between(&mut cluster).await;
         for node in &mut cluster.nodes {
             node.start();
         }
@@ -166,7 +136,7 @@ impl PartitionFixture {
         })
         .await;
         let took = begun.elapsed();
-        println!("another leads after {took:?}");
+        assert!(took < RECOVERY_LIMIT, "another leads after {took:?}");
         new
     }
 
@@ -200,7 +170,7 @@ impl PartitionFixture {
         let healed = Instant::now();
         self.history.acknowledged(50).await;
         let took = healed.elapsed();
-        println!("writable {took:?} after the last fault");
+        assert!(took < RECOVERY_LIMIT, "writable after {took:?}");
         let cluster = self.cluster;
         self.history
             .check(async || {
@@ -245,7 +215,7 @@ fn log(directory: &Path, end: u64) -> Vec<u8> {
     bytes
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_leads() {
     let group = PartitionFixture::start("SYNC_FLUSH").await;
     let old = group.leader().await;
@@ -265,7 +235,7 @@ async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_lea
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_leader_that_hears_nobody_or_whom_nobody_hears_makes_room_for_another() {
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
     for deaf in [true, false] {
@@ -285,7 +255,7 @@ async fn a_leader_that_hears_nobody_or_whom_nobody_hears_makes_room_for_another(
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
     let before = group.term().await;
@@ -305,18 +275,13 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
         group.network.heal();
         group.whole().await;
     }
-    let elections = group.term().await - before;
-    assert!(
-        elections <= ELECTIONS_OF_A_BUSY_MACHINE,
-        "{elections} elections"
-    );
+    assert_eq!(group.term().await, before);
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_do_not_stop_it() {
-    /// With this rate all messages need half a minute. Without a limit even a busy machine is
-    /// faster.
+    /// With this rate all messages need half a minute.
     const BYTES_PER_SECOND: u64 = 2 * 1024;
     const MESSAGES: u64 = 500;
     /// Least size of one message in bytes.
@@ -324,8 +289,8 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
     let leader = group.leader().await;
     let slow = (leader + 1) % MEMBERS;
-    let way = &group.network.0[&(leader, slow)];
-    let passed = way.forwarded_bytes(Direction::ToServer);
+    let proxy = &group.network.0[&(leader, slow)];
+    let passed = proxy.forwarded_bytes(Direction::ToServer);
     group.network.set(
         leader,
         slow,
@@ -336,7 +301,7 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
         },
     );
     group.history.acknowledged(MESSAGES).await;
-    let passed = way.forwarded_bytes(Direction::ToServer) - passed;
+    let passed = proxy.forwarded_bytes(Direction::ToServer) - passed;
     assert!(
         passed < MESSAGES * MESSAGE,
         "{passed} bytes went over the slow link"
@@ -351,23 +316,22 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
         };
         group.network.set(*from, *to, faults);
     }
-    let connections = way.connections();
+    let connections = proxy.connections();
     group.history.acknowledged(MESSAGES).await;
     eventually("connections are torn", async || {
-        way.connections() > connections
+        proxy.connections() > connections
     })
     .await;
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_and_no_reader_is_deceived()
  {
-    let seconds = env_number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(5);
-    let mut rng = seeded_rng();
+    let mut rng = fastrand::Rng::new();
     let mut group = PartitionFixture::start(["SYNC_FLUSH", "ASYNC_FLUSH"][rng.usize(..2)]).await;
     let (mut dead, mut stopped) = (None, None);
-    let end = Instant::now() + Duration::from_secs(seconds);
+    let end = Instant::now() + Duration::from_secs(5);
     while Instant::now() < end {
         let one = rng.usize(..MEMBERS);
         let other = (one + 1 + rng.usize(..2)) % MEMBERS;
@@ -422,7 +386,6 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
         if rng.u64(..2) == 0 {
             group.go_on(&mut dead, &mut stopped);
         }
-        // Cuts all links between the three members, so that nothing can be committed.
         if rng.u64(..3) == 0 {
             group.network.heal();
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use harness::{TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 
@@ -36,7 +36,7 @@ fn change(code: i32, popped: &RemotingCommand, offset: &str) -> RemotingCommand 
         .with_ext("extraInfo", handle)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_new_leader_knows_what_consumers_have() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
@@ -98,7 +98,7 @@ async fn a_new_leader_knows_what_consumers_have() {
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;

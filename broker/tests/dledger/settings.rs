@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use harness::eventually;
+use harness::{apply, eventually, simulated_test};
 use store::RealDisk;
 
 use crate::group::DLedgerCluster;
@@ -23,7 +23,7 @@ fn set(conf: &Path, key: &str, value: &str) {
     fs::write(conf, lines.collect::<String>()).unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_left_out() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;

@@ -1,6 +1,6 @@
 //! Leaders that are paused (SIGSTOP), and leaders that are asked to stop.
 
-use harness::{GroupTimeouts, TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::body::DLedgerState;
 use protocol::message::MessageId;
 use remoting::client::RemotingClient;
@@ -28,13 +28,10 @@ async fn led_by_one_of(cluster: &DLedgerCluster, members: &[usize]) -> usize {
     leader.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_it() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster =
-        DLedgerCluster::prepare_with(GroupTimeouts::Default, dir.path(), 3, "SYNC_FLUSH", "")
-            .await
-            .started();
+    let cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_sure().await;
     let load = cluster.load();
     load.acknowledged(100).await;
@@ -47,12 +44,13 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
         assert!(place(&response.await.unwrap()).is_some());
     }
     cluster.nodes[old].signal(Signal::STOP);
-    eventually("it is stopped", async || cluster.nodes[old].has_stopped()).await;
     let late: Vec<_> = clients
         .into_iter()
         .map(|client| {
             let address = address.clone();
-            tokio::spawn(async move { client.invoke(&address, message("late"), TIMEOUT).await })
+            runtime::task::spawn(
+                async move { client.invoke(&address, message("late"), TIMEOUT).await },
+            )
         })
         .collect();
     led_by_one_of(&cluster, &others).await;
@@ -91,7 +89,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     cluster.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains() {
     let dir = tempfile::tempdir().unwrap();
     // Longer than a new leader waits before it transfers the leadership to the preferred member.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use harness::{TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::response_code;
 use remoting::client::RemotingClient;
 
@@ -11,7 +11,7 @@ use crate::group::DLedgerCluster;
 
 const MESSAGES: usize = 20;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_new_leader_delivers_what_the_old_one_has_not() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;

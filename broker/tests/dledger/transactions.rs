@@ -2,9 +2,8 @@
 //! a repeated commit must have no effect.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use harness::{TIMEOUT, eventually};
+use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 use runtime::sync::Mutex;
@@ -15,12 +14,12 @@ use crate::group::DLedgerCluster;
 const COMMIT: &str = "8";
 
 pub(crate) fn half_message(body: &str) -> RemotingCommand {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let now = runtime::time::unix_ms();
     let properties = format!("UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}");
     message(body)
         .with_ext("queueId", "0")
         .with_ext("sysFlag", "4")
-        .with_ext("bornTimestamp", now.as_millis().to_string())
+        .with_ext("bornTimestamp", now.to_string())
         .with_ext("properties", properties)
 }
 
@@ -32,7 +31,7 @@ pub(crate) fn commit(queue_offset: &str, position: &str) -> RemotingCommand {
         .with_ext("commitOrRollback", COMMIT)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let more = "transactionCheckInterval=100\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use harness::{GroupTimeouts, eventually};
+use harness::{apply, eventually, simulated_test};
 use protocol::controller::ElectionReason;
 use rustix::process::Signal;
 
@@ -65,17 +65,17 @@ pub(crate) async fn fail_masters(
 async fn three_members_that_require_two_copies_go_on_without_one() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{REQUIRED}flushDiskType=SYNC_FLUSH\nhaSlaveAckAfterFlush=true\n");
-    let mut group = FailoverGroup::start_with(GroupTimeouts::Default, dir.path(), 3, &config).await;
+    let mut group = FailoverGroup::start(dir.path(), 3, &config).await;
     let load = group.load();
     fail_masters(&mut group, &load, async |_| {}).await;
     group.check(&load.stop().await).await;
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn an_asynchronous_pair_loses_no_message_that_consumers_could_read() {
     let dir = tempfile::tempdir().unwrap();
-    let mut group = FailoverGroup::start_with(GroupTimeouts::Default, dir.path(), 2, ASYNC).await;
+    let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
     let load = group.load();
     let mut shown = AcknowledgedMessages::new();
     fail_masters(&mut group, &load, async |master| {
@@ -88,7 +88,7 @@ async fn an_asynchronous_pair_loses_no_message_that_consumers_could_read() {
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_master_whose_disk_is_full_hands_over() {
     let dir = tempfile::tempdir().unwrap();
     // By default a full disk deletes the oldest messages, which the last check reads.

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use harness::{GroupTimeouts, TIMEOUT, eventually, request, send_request};
+use harness::{TIMEOUT, apply, eventually, request, send_request, simulated_test};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::client::RemotingClient;
 use runtime::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::common::load::CALL_LIMIT;
 use crate::faults::fail_masters;
@@ -65,12 +66,12 @@ impl Application {
             }
             let (body, is_half) = (format!("{n} {}", &kind[..4]), kind.starts_with("TRAN"));
             let properties = format!("UNIQ_KEY\u{1}U{n}\u{2}{kind}\u{2}");
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+            let now = runtime::time::unix_ms();
             // The stream's chunks then end inside of records.
             let padded = format!("{body}{}", " ".repeat(n % 4 * 12_000));
             let send = send_request(TOPIC, 0, 1, &properties, padded.as_bytes())
                 .with_ext("f", if is_half { "4" } else { "0" })
-                .with_ext("g", now.as_millis().to_string());
+                .with_ext("g", now.to_string());
             let Some(sent) = self.call(send).await else {
                 continue;
             };
@@ -140,11 +141,11 @@ async fn bodies(group: &FailoverGroup, at: usize) -> Vec<String> {
     bodies
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_synchronous_pair_loses_and_repeats_no_message_of_any_kind() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{PREFERRED}messageDelayLevel=1s\nhaTransferBatchSize=4096\n");
-    let mut group = FailoverGroup::start_with(GroupTimeouts::Default, dir.path(), 2, &config).await;
+    let mut group = FailoverGroup::start(dir.path(), 2, &config).await;
     let application = Arc::new(Application {
         client: RemotingClient::default(),
         addresses: group.members.iter().map(|m| m.address.clone()).collect(),
@@ -153,8 +154,8 @@ async fn a_synchronous_pair_loses_and_repeats_no_message_of_any_kind() {
         promised: Mutex::default(),
         popped: Mutex::default(),
     });
-    let producer = tokio::spawn(Arc::clone(&application).produce());
-    let consumer = tokio::spawn(Arc::clone(&application).consume());
+    let producer = runtime::task::spawn(Arc::clone(&application).produce());
+    let consumer = runtime::task::spawn(Arc::clone(&application).consume());
     let load = group.load();
     fail_masters(&mut group, &load, async |_| {
         let count = || application.promised.lock().len();

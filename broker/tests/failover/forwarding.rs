@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use harness::eventually;
+use harness::{apply, eventually, simulated_test};
 use protocol::request_code;
 use rustix::process::Signal;
 
@@ -10,7 +10,7 @@ use crate::common::load::TOPIC;
 use crate::group::{FailoverGroup, GROUP, REQUIRED};
 use crate::ordered_producer::{OrderedProducer, numbered};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_master_that_stops_costs_no_send_and_no_lock() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("{REQUIRED}shutdownDrainMs=2000\n");

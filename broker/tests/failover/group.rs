@@ -5,8 +5,7 @@ use std::path::Path;
 
 use admin::AdminClient;
 use harness::{
-    GroupPermit, GroupTimeouts, LONG_ELECTION_TIMEOUT_MS, RecordingClient, admin_client,
-    admin_client_on, eventually, free_ports, group_permit, name_server_config,
+    RecordingClient, admin_client, admin_client_on, eventually, free_ports, name_server_config,
 };
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::{GroupState, MemberStatus};
@@ -24,33 +23,17 @@ pub(crate) struct FailoverGroup {
     names: Option<NameServer>,
     pub(crate) admin: AdminClient,
     pub(crate) members: Vec<TestMember>,
-    _permit: GroupPermit,
 }
 
 impl FailoverGroup {
     pub(crate) async fn start(dir: &Path, members: usize, more: &str) -> Self {
-        Self::start_with(GroupTimeouts::Long, dir, members, more).await
-    }
-
-    pub(crate) async fn start_with(
-        timeouts: GroupTimeouts,
-        dir: &Path,
-        members: usize,
-        more: &str,
-    ) -> Self {
-        let mut group = Self::prepare_with(timeouts, dir, members, more).await;
+        let mut group = Self::prepare(dir, members, more).await;
         group.start_all();
         group
     }
 
     /// Creates the files of members that do not run yet. Member `k` has the id `k + 1`.
     pub(crate) async fn prepare(dir: &Path, members: usize, more: &str) -> Self {
-        Self::prepare_with(GroupTimeouts::Long, dir, members, more).await
-    }
-
-    async fn prepare_with(timeouts: GroupTimeouts, dir: &Path, members: usize, more: &str) -> Self {
-        let permit = group_permit().await;
-        let more = timeouts.properties() + more;
         let ports = free_ports(members + 1);
         let controller = format!("127.0.0.1:{}", ports[members]);
         let config = NamesrvConfig {
@@ -58,7 +41,6 @@ impl FailoverGroup {
             controller_d_leger_group: "controller".to_owned(),
             controller_d_leger_peers: format!("n0-{controller}"),
             controller_d_leger_self_id: "n0".to_owned(),
-            election_timeout_ms: LONG_ELECTION_TIMEOUT_MS.unsigned_abs().into(),
             ..name_server_config(dir)
         };
         let names = NameServer::start(config).await.unwrap();
@@ -79,7 +61,6 @@ impl FailoverGroup {
             members: (0..members).map(member).collect(),
             admin,
             names: Some(names),
-            _permit: permit,
         }
     }
 

@@ -1,5 +1,4 @@
-//! Groups in controller mode whose members are processes of their own, with a real controller.
-//! `crates/controller` simulates partitions and power cuts.
+//! Groups in controller mode whose members are processes of their own, simulated in most tests.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
@@ -17,6 +16,5 @@ mod group;
 mod member;
 #[path = "../common/ordered_producer.rs"]
 mod ordered_producer;
-#[cfg(target_os = "linux")]
-mod planned; // needs the address 127.0.0.2
+mod planned;
 mod state;

@@ -3,19 +3,17 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use harness::eventually;
 use harness::proxy::FaultProxy;
+use harness::{apply, eventually, simulated_test};
 use protocol::response_code;
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use crate::common::load::{AcknowledgedMessages, TOPIC, check, message, place, read_all};
 use crate::group::{ASYNC, FailoverGroup, GROUP};
 
-/// Long enough that a change begins while the slave is in sync, and short enough that the slave
-/// leaves the set during the test.
-const ELECTION_TIMEOUT: &str = "electionTimeoutMs=4000\n";
 /// Least time for which a test watches a master that must not end; several times its
 /// `shutdownDrainMs`.
 const WATCH_TIME: Duration = Duration::from_millis(1_500);
@@ -28,41 +26,32 @@ async fn until_has_topic(group: &FailoverGroup, at: usize) {
     .await;
 }
 
-/// Two members that reach each other through proxies.
+/// Two members that replicate through proxies.
 struct ProxiedPair {
     group: FailoverGroup,
     /// The proxy of each member's replication port.
     replication: Vec<FaultProxy>,
-    _main: Vec<FaultProxy>,
 }
 
 impl ProxiedPair {
     /// `own` has further keys for each member.
     async fn start(dir: &Path, own: [&str; 2]) -> Self {
-        let config = format!("{ASYNC}brokerIP2=127.0.0.2\n");
-        let mut group = FailoverGroup::prepare(dir, 2, &config).await;
-        let (mut main, mut replication) = (Vec::new(), Vec::new());
-        for (member, own) in group.members.iter().zip(own) {
+        let mut group = FailoverGroup::prepare(dir, 2, ASYNC).await;
+        let mut replication = Vec::new();
+        for (at, own) in own.into_iter().enumerate() {
+            let member = &group.members[at];
             let conf = fs::read_to_string(&member.conf).unwrap();
             fs::write(&member.conf, conf + own).unwrap();
-            let address: SocketAddr = member.address.parse().unwrap();
-            for (proxies, port) in [
-                (&mut main, address.port()),
-                (&mut replication, address.port() + 1),
-            ] {
-                let proxy = FaultProxy::start_at(
-                    ([127, 0, 0, 2], port).into(),
-                    (address.ip(), port).into(),
-                );
-                proxies.push(proxy.await.unwrap());
-            }
+            let mut address: SocketAddr = member.address.parse().unwrap();
+            address.set_port(address.port() + 1);
+            let proxy = FaultProxy::start(address.ip(), address).await.unwrap();
+            group.members[1 - at]
+                .proxies
+                .push((address, proxy.address()));
+            replication.push(proxy);
         }
         group.start_all();
-        Self {
-            group,
-            replication,
-            _main: main,
-        }
+        Self { group, replication }
     }
 
     /// Holds the replication, and sends messages that only the master gets.
@@ -131,10 +120,10 @@ impl ProxiedPair {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_is_promoted_only_when_it_has_every_acknowledged_message() {
     let dir = tempfile::tempdir().unwrap();
-    let pair = ProxiedPair::start(dir.path(), [ELECTION_TIMEOUT; 2]).await;
+    let pair = ProxiedPair::start(dir.path(), [""; 2]).await;
     let master = pair.group.settled().await;
     let acknowledged = pair.outrun_slave(master).await;
     let promote = async || {
@@ -161,10 +150,10 @@ async fn a_slave_is_promoted_only_when_it_has_every_acknowledged_message() {
     pair.group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn an_elected_master_that_stops_waits_for_its_slave_and_hands_over() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = ProxiedPair::start(dir.path(), [ELECTION_TIMEOUT; 2]).await;
+    let mut pair = ProxiedPair::start(dir.path(), [""; 2]).await;
     let master = pair.group.settled().await;
     let acknowledged = pair.outrun_slave(master).await;
     pair.group.members[master].signal(Signal::TERM);
@@ -178,7 +167,7 @@ async fn an_elected_master_that_stops_waits_for_its_slave_and_hands_over() {
     pair.group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn without_the_controller_a_master_that_stops_waits_for_its_in_sync_slave() {
     let dir = tempfile::tempdir().unwrap();
     let mut pair = ProxiedPair::start(dir.path(), [""; 2]).await;
@@ -202,7 +191,7 @@ async fn without_the_controller_a_master_that_stops_waits_for_its_in_sync_slave(
     pair.group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_caught_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut group = FailoverGroup::start(dir.path(), 2, ASYNC).await;
@@ -225,12 +214,12 @@ async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_master_with_a_fixed_role_that_stops_waits_for_its_slave() {
     stop_master_with_fixed_role(true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn without_a_name_server_a_master_with_a_fixed_role_waits_for_its_slave() {
     stop_master_with_fixed_role(false).await;
 }

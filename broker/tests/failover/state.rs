@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use harness::{TIMEOUT, eventually, pull_request, request, send_request};
+use harness::{TIMEOUT, apply, eventually, pull_request, request, send_request, simulated_test};
 use protocol::{request_code as code, response_code};
 use remoting::RemotingClient;
 use rustix::process::Signal;
@@ -27,7 +27,7 @@ async fn bodies(group: &FailoverGroup, at: usize) -> Vec<String> {
     found.into_values().collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!(
@@ -73,7 +73,7 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_required_pair_without_its_slave_refuses_sends_and_serves_consumers() {
     let dir = tempfile::tempdir().unwrap();
     let mut group = FailoverGroup::start(dir.path(), 2, REQUIRED).await;
@@ -93,7 +93,7 @@ async fn a_required_pair_without_its_slave_refuses_sends_and_serves_consumers() 
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let mut group = FailoverGroup::start(dir.path(), 2, PREFERRED).await;
@@ -139,7 +139,7 @@ async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
     let dir = tempfile::tempdir().unwrap();
     let mut group = FailoverGroup::prepare(dir.path(), 2, PREFERRED).await;
@@ -186,7 +186,7 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
     group.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_member_that_refuses_nothing_yet_forwards_user_and_subscription() {
     let dir = tempfile::tempdir().unwrap();
     let account = r#"{"accessKey":"brokers","secretKey":"secret-of-brokers"}"#;

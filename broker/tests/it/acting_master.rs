@@ -8,8 +8,8 @@ use broker::{Broker, BrokerConfig, BrokerSettings};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use config::broker::BrokerRole;
 use harness::{
-    AdjustableClock, RecordingClient, eventually, name_server_config, pull_request, request,
-    send_request, small_config,
+    AdjustableClock, RecordingClient, apply, eventually, name_server_config, pull_request, request,
+    send_request, simulated_test, small_config,
 };
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::message::MessageRecordView;
@@ -172,7 +172,7 @@ async fn decide(client: &RecordingClient, end: &RemotingCommand, decision: &str)
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     let cluster = ActingMasterCluster::new().await;
     let master = cluster.start("a", 0, |_| {}).await;
@@ -260,7 +260,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     cluster.names.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn without_remote_escape_messages_wait_for_the_master() {
     let cluster = ActingMasterCluster::new().await;
     let stays = |config: &mut BrokerConfig| config.enable_remote_escape = false;
@@ -287,7 +287,7 @@ async fn without_remote_escape_messages_wait_for_the_master() {
     cluster.names.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn transactions_that_were_handed_over_stay_finished_behind_one_that_was_not() {
     let cluster = ActingMasterCluster::new().await;
     let master = cluster.start("a", 0, |_| {}).await;
@@ -320,7 +320,7 @@ async fn transactions_that_were_handed_over_stay_finished_behind_one_that_was_no
     cluster.names.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_delivers() {
     let cluster = ActingMasterCluster::new().await;
     let master = cluster.start("a", 0, |_| {}).await;

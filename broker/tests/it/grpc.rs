@@ -68,11 +68,13 @@ type TelemetryStream = tonic::Streaming<TelemetryCommand>;
 
 impl GrpcTestClient {
     pub(crate) async fn connect(port: u16, id: &'static str) -> Self {
-        let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        let stream = runtime::net::TcpStream::connect(([127, 0, 0, 1], port).into())
+            .await
+            .unwrap();
         let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
             .unwrap();
-        tokio::spawn(connection);
+        runtime::task::spawn(connection);
         Self {
             channel: Http2Channel(sender),
             id,

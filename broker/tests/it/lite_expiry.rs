@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use broker::{Broker, BrokerConfig};
 use broker_core::metadata::offset::ConsumerOffsetManager;
-use harness::{AdjustableClock, RecordingClient, TestBroker, eventually, start_broker};
+use harness::{
+    AdjustableClock, RecordingClient, TestBroker, apply, eventually, simulated_test, start_broker,
+};
 use protocol::lite::queue_name;
 use protocol::request_code as code;
 
@@ -54,7 +56,7 @@ fn state(broker: &Broker, parent: &str, name: &str) -> (i64, Option<i64>) {
     (state.store.max_offset(&queue, 0), offset)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn master_slave_and_a_restored_log_agree_on_expiry_and_deletion() {
     let clock = Arc::new(AdjustableClock::default());
     let start = || TestBroker::builder().config(of_group).clock(clock.clone());
@@ -112,7 +114,7 @@ async fn master_slave_and_a_restored_log_agree_on_expiry_and_deletion() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn after_an_unfinished_removal_the_next_master_continues_behind_the_consumers() {
     let first = TestBroker::start().await;
     create_parent(&first.admin, "p", -1).await;
@@ -130,7 +132,7 @@ async fn after_an_unfinished_removal_the_next_master_continues_behind_the_consum
     second.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn an_empty_volume_learns_where_lite_topics_end_whose_messages_are_gone() {
     let clock = Arc::new(AdjustableClock::default());
     let builder = TestBroker::builder().config(of_group).clock(clock.clone());
@@ -161,7 +163,7 @@ async fn an_empty_volume_learns_where_lite_topics_end_whose_messages_are_gone() 
     master.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn many_offsets_are_only_in_the_log_until_they_are_exported() {
     const COUNT: usize = 20_001;
     let queue = |n: usize| queue_name("p", &n.to_string());

@@ -4,13 +4,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::grpc::code as grpc_code;
 use ::grpc::message::*;
 use admin::AdminClient;
 use broker::{Broker, BrokerConfig, BrokerSettings};
-use harness::{eventually, free_port, pull_request, send_request, small_config, start_broker};
+use harness::{
+    apply, eventually, free_port, pull_request, send_request, simulated_test, small_config,
+    start_broker,
+};
 use protocol::body::{TopicConfig, UserInfo};
 use protocol::message::{BatchMessage, push_batch_message, records};
 use protocol::quota::Quota;
@@ -18,6 +21,7 @@ use protocol::quota::QuotaKind::{self, *};
 use protocol::response_code::{NO_PERMISSION, POLLING_FULL, POLLING_TIMEOUT, SUCCESS, SYSTEM_BUSY};
 use protocol::{RemotingCommand, request_code};
 use store::{Clock, SystemClock};
+use tokio::time::Instant;
 
 use crate::accounts::{client, create};
 use crate::grpc::{GrpcTestClient, poll};
@@ -181,7 +185,7 @@ async fn grpc_send(client: &GrpcTestClient, messages: usize) -> i32 {
     response.status.unwrap().code
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused() {
     for (name, scope) in [("noisy", "user"), ("T", "topic")] {
         let rig = QuotaFixture::start().await;
@@ -217,7 +221,7 @@ async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_oneway_send_waits_where_another_would_be_refused() {
     let rig = QuotaFixture::start().await;
     let noisy = rig.remoting("noisy");
@@ -239,7 +243,7 @@ async fn a_oneway_send_waits_where_another_would_be_refused() {
     rig.broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
     let rig = QuotaFixture::start().await;
     let (noisy, grpc) = (rig.remoting("noisy"), rig.grpc("noisy", "a").await);
@@ -276,7 +280,7 @@ async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
     rig.broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn waiting_polls_of_both_protocols_count_until_they_are_answered() {
     let rig = QuotaFixture::start().await;
     rig.limit("T", &[(WaitingPolls, 2)]).await;
@@ -300,7 +304,7 @@ async fn waiting_polls_of_both_protocols_count_until_they_are_answered() {
     rig.broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn connections_of_both_protocols_count_until_they_end() {
     let rig = QuotaFixture::start().await;
     rig.limit("noisy", &[(Connections, 2)]).await;
@@ -329,7 +333,7 @@ async fn connections_of_both_protocols_count_until_they_end() {
     rig.broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn only_super_users_change_a_quota_and_other_changes_keep_it() {
     let rig = QuotaFixture::start().await;
     let noisy = admin(&rig.broker, "noisy", PASSWORD);
@@ -380,7 +384,7 @@ fn has_both_quotas(broker: &Broker) -> bool {
     has("name=\"noisy\"") && has("name=\"T\"")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
     let directory = tempfile::tempdir().unwrap();
     let dir = directory.path();

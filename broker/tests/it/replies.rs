@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use harness::{eventually, name_server, small_config, start_broker};
+use harness::{apply, eventually, name_server, simulated_test, small_config, start_broker};
 use protocol::body::{HeartbeatData, ProducerData};
 use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::{RemotingCommand, request_code, response_code};
@@ -40,7 +40,7 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
         .with_body(json::to_vec(&heartbeat, JsonQueueKeyStyle::Escaped))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
@@ -61,7 +61,7 @@ async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
     broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_reply_finds_the_producer_through_any_master() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;

@@ -10,7 +10,8 @@ use ::config::broker::BrokerRole;
 use broker::{Broker, BrokerSettings};
 use broker_core::metadata::topic::STATE_TOPIC;
 use harness::{
-    AdjustableClock, RecordingClient, TestBroker, eventually, spawn_broker, start_broker,
+    AdjustableClock, RecordingClient, TestBroker, apply, eventually, simulated_test, spawn_broker,
+    start_broker,
 };
 use protocol::{request_code as code, response_code};
 use store::{PutMessage, TagsCode};
@@ -79,7 +80,7 @@ async fn pair(directory: &Path, role: &str) -> (Arc<Broker>, Arc<Broker>) {
     (master, slave)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn delayed_messages_are_delivered_once_although_only_the_log_survives() {
     let clock = Arc::new(AdjustableClock::default());
     let start = || TestBroker::builder().clock(Arc::clone(&clock));
@@ -112,7 +113,7 @@ async fn delayed_messages_are_delivered_once_although_only_the_log_survives() {
     second.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn nothing_of_a_deleted_topic_returns_to_a_new_one() {
     let clock = Arc::new(AdjustableClock::default());
     let start = || TestBroker::builder().clock(Arc::clone(&clock));
@@ -138,7 +139,7 @@ async fn nothing_of_a_deleted_topic_returns_to_a_new_one() {
     second.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_reset_and_a_request_mode_are_in_the_log_when_they_are_answered() {
     let first = TestBroker::start().await;
     consume(&first.admin, 3).await;
@@ -163,7 +164,7 @@ async fn a_reset_and_a_request_mode_are_in_the_log_when_they_are_answered() {
     second.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
     let first = TestBroker::start().await;
     consume(&first.admin, 5).await;
@@ -182,7 +183,7 @@ async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
     let first = TestBroker::start().await;
     consume(&first.admin, 5).await;
@@ -203,7 +204,7 @@ async fn a_deletion_counts_although_the_offsets_come_from_another_program() {
     second.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_record_of_another_format_ends_the_start_before_offsets_are_saved() {
     assert_start_is_refused(b"\x03", "start the newer version").await;
     assert_start_is_refused(b"\x01", "start with an empty store").await;
@@ -240,7 +241,7 @@ async fn assert_start_is_refused(body: &[u8], remedy: &str) {
     assert_eq!(fs::read(&file).unwrap(), before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn clients_can_neither_read_nor_change_the_state_topic() {
     let broker =
         TestBroker::start_with(|c| c.validate_system_topic_when_update_topic = false).await;
@@ -271,7 +272,7 @@ async fn clients_can_neither_read_nor_change_the_state_topic() {
     broker.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_gets_the_reset_and_the_deletion_that_it_has_missed() {
     let directory = tempfile::tempdir().unwrap();
     let (master, copy) = pair(directory.path(), "ASYNC_MASTER").await;
@@ -326,7 +327,7 @@ async fn an_empty_slave_learns_offsets_and_queue_ends_whose_records_have_expired
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_recall_succeeds_only_if_the_slave_of_a_synchronous_master_has_it() {
     let directory = tempfile::tempdir().unwrap();
     let (master, copy) = pair(directory.path(), "SYNC_MASTER").await;
@@ -367,7 +368,7 @@ fn queues(broker: &Broker, topic: &str) -> Option<i32> {
     Some(topic.config.read_queue_nums)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_promoted_slave_has_every_change_of_topics_and_groups_that_was_acknowledged() {
     let directory = tempfile::tempdir().unwrap();
     let (first, copy) = pair(directory.path(), "SYNC_MASTER").await;
@@ -398,7 +399,7 @@ async fn a_promoted_slave_has_every_change_of_topics_and_groups_that_was_acknowl
     promoted.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn the_log_replaces_an_older_file_of_topics_but_not_one_that_was_edited() {
     let first = TestBroker::start().await;
     consume(&first.admin, 5).await;
@@ -420,7 +421,7 @@ async fn the_log_replaces_an_older_file_of_topics_but_not_one_that_was_edited() 
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
     const MESSAGES: i64 = 5;
     for delay in ["DELAY\u{1}17\u{2}", "TIMER_DELAY_SEC\u{1}3600\u{2}"] {

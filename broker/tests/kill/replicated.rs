@@ -48,7 +48,7 @@ impl TestBroker {
     }
 
     fn start(&mut self) {
-        self.process = Some(BrokerProcess::start(&self.conf, None));
+        self.process = Some(BrokerProcess::start(&self.conf));
     }
 
     fn kill(&mut self) {

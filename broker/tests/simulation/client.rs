@@ -42,7 +42,7 @@ pub(crate) fn message_id(message: &MessageExt) -> MessageId {
     str::from_utf8(&message.body).unwrap().parse().unwrap()
 }
 
-fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
+pub(crate) fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
     let records = protocol::message::records(&response.body);
     records.map(|record| (&record.unwrap()).into()).collect()
 }
@@ -103,6 +103,18 @@ impl Clients {
     async fn call(&self, target: &Target, request: RemotingCommand) -> Option<RemotingCommand> {
         let response = (self.consumer).invoke(&target.address, request, REQUEST_TIMEOUT);
         response.await.ok().filter(RemotingCommand::is_success)
+    }
+
+    /// `None` if there is no connection, so that nothing was sent.
+    pub(crate) async fn try_invoke(
+        &self,
+        address: &str,
+        request: RemotingCommand,
+    ) -> Result<Option<RemotingCommand>, InvokeError> {
+        match timeout(REQUEST_TIMEOUT, self.consumer.connection(address)).await {
+            Ok(Ok(connection)) => connection.invoke(request, REQUEST_TIMEOUT).await.map(Some),
+            _ => Ok(None),
+        }
     }
 
     fn outcome(&self, response: &Result<RemotingCommand, InvokeError>) -> SendOutcome {

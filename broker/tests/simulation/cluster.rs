@@ -3,28 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use broker::Broker;
 use futures::FutureExt as _;
-use harness::Volume;
+use harness::{Volume, simulation};
 use namesrv::NameServer;
 use runtime::simulation::{Host, Process};
 use store::SystemClock;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::runner::STEP_MS;
 use crate::topology::{BROKER_PORT, NAME_SERVER_PORT, ServerId, Topology};
 
 /// A message between two hosts takes about one step.
 pub(crate) const TICK_MS: u64 = 10;
-/// Real files are younger, so none expires by itself.
-const EPOCH: Duration = Duration::from_secs(1_000_000_000);
-/// Unread writes of a connection before its sender has to wait.
-const TCP_CAPACITY: usize = 4_096;
 pub(crate) const SYNC_LATENCY_MS: u64 = 2;
 const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
 
@@ -67,14 +61,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// No server runs yet. The volumes are in the working directory.
     pub(crate) fn new(topology: Topology, seed: u64) -> Self {
-        let mut sim = turmoil::Builder::new()
-            .rng_seed(seed)
-            .epoch(UNIX_EPOCH + EPOCH)
-            .tick_duration(Duration::from_millis(TICK_MS))
-            .max_message_latency(Duration::ZERO)
-            .tcp_capacity(TCP_CAPACITY)
-            .enable_random_order()
-            .build();
+        let mut sim = simulation::new(seed, Duration::from_millis(TICK_MS));
         let mut hosts = BTreeMap::from([(CLIENT_IP, Host::new(&mut sim, CLIENT_IP))]);
         let servers = topology.servers().into_iter().map(|id| {
             let ip = id.first_ip();
@@ -113,8 +100,7 @@ impl Cluster {
                 });
             }
         }
-        self.sim.step().unwrap();
-        STEP_MS.store(self.now_ms(), Ordering::Relaxed);
+        simulation::step(&mut self.sim);
         for (id, server) in &mut self.servers {
             if let Some(ended) = server.running.take_if(|server| server.main.is_finished()) {
                 tracing::info!("{id:?} has ended");

@@ -136,6 +136,10 @@ impl Episode {
         later.any(|f| matches!(f, EmptyVolume(id) | ReplaceMachine(id) | PowerCut(id) if id.group().is_some()))
     }
 
+    pub(crate) fn swaps_addresses(&self) -> bool {
+        self.faults().any(|f| matches!(f, Fault::SwapAddresses(..)))
+    }
+
     pub(crate) fn cuts_power(&self) -> bool {
         self.faults().any(|f| matches!(f, Fault::PowerCut(_)))
     }

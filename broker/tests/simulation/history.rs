@@ -4,16 +4,21 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use fastrand::Rng;
+use runtime::task::Handle;
+use tokio::sync::watch;
 
+use crate::applications::Application;
 use crate::audit::{audit, settled_master};
 use crate::client::{Clients, Target, consumer_group};
 use crate::cluster::{Cluster, SYNC_LATENCY_MS, TICK_MS};
 use crate::faults::{Episode, EpisodeGenerator, Fault};
 use crate::ledger::{Expectations, SendOutcome, THROTTLED_TOPIC, TOPIC};
+use crate::session::Session;
 use crate::topology::{Mode, ServerId, Topology, group_name};
 use crate::workload::{Operation, QUOTA_PER_SECOND, Workload};
 
 const MIN_EPISODES: usize = 3;
+const APPLICATIONS_PER_EPISODE: usize = 2;
 const MIN_OPERATIONS: usize = 120;
 /// Mean time between two operations shortly before and after a fault, and at other times.
 const BUSY_INTERVAL_MS: u64 = 25;
@@ -45,11 +50,13 @@ pub(crate) fn run(seed: u64) {
             master,
         };
         episodes += 1;
-        history.run_episode(&if episodes < MIN_EPISODES {
+        let episode = if episodes < MIN_EPISODES {
             generator.any()
         } else {
             generator.change_of_master()
-        });
+        };
+        let applications = rng.choose_multiple(Application::ALL, APPLICATIONS_PER_EPISODE);
+        history.run_with_applications(&episode, group, &applications);
         needs_election &= history.master(group) == master;
         assert!(episodes <= 3 * MIN_EPISODES, "the master does not change");
     }
@@ -153,11 +160,9 @@ impl History {
         limit_ms: u64,
         check: impl Fn(Arc<Clients>, Vec<Vec<String>>) -> F,
     ) {
-        let (topology, started_ms) = (self.cluster.topology, self.cluster.now_ms());
+        let started_ms = self.cluster.now_ms();
         loop {
-            let address = |id| self.cluster.address(id);
-            let members = |group| topology.members(group).into_iter().map(address).collect();
-            let groups = (0..topology.groups).map(members).collect();
+            let groups = self.addresses();
             let waited_ms = self.cluster.now_ms() - started_ms;
             let check = check(Arc::clone(&self.workload.clients), groups);
             match self.cluster.block_on(check) {
@@ -166,6 +171,12 @@ impl History {
             }
             self.idle(PROBE_INTERVAL_MS + waited_ms / 8);
         }
+    }
+
+    fn addresses(&self) -> Vec<Vec<String>> {
+        let (topology, address) = (self.cluster.topology, |id| self.cluster.address(id));
+        let members = |group| topology.members(group).into_iter().map(address).collect();
+        (0..topology.groups).map(members).collect()
     }
 
     fn await_exits(&mut self) {
@@ -184,6 +195,47 @@ impl History {
         self.eventually(SETTLE_LIMIT_MS, |clients, groups| async move {
             audit(&clients, &groups).await
         });
+    }
+
+    /// Returns how many of the applications have come as far as their checks. None runs in an
+    /// episode that may lose what was acknowledged, or lead a request to another group.
+    pub(crate) fn run_with_applications(
+        &mut self,
+        episode: &Episode,
+        group: u8,
+        applications: &[Application],
+    ) -> usize {
+        let expectations = self.expectations(episode);
+        if expectations.may_lose_unconfirmed
+            || expectations.may_lose_state
+            || episode.swaps_addresses()
+        {
+            self.run_episode(episode);
+            return 0;
+        }
+        let (settled, mut tasks) = (watch::Sender::new(None), Vec::new());
+        for &application in applications {
+            self.workload.operations += 1;
+            let session = Session {
+                clients: Arc::clone(&self.workload.clients),
+                name: format!("application-{}", self.workload.operations),
+                group,
+                address: self.cluster.address(self.master(group)),
+                settled: settled.subscribe(),
+                max_pause_ms: self.rng.choice([0, 0, 50, 300]).unwrap(),
+                members: Vec::new(),
+            };
+            // The future is not `Send`.
+            let task = async move { Handle::current().block_on(application.run(session)) };
+            tasks.push(self.cluster.clients.spawn(task));
+        }
+        self.run_episode(episode);
+        settled.send_replace(Some(self.addresses()));
+        let results = self.cluster.block_on(async {
+            let all = futures::future::try_join_all(tasks);
+            tokio::time::timeout(2 * harness::TIMEOUT, all).await
+        });
+        results.unwrap().unwrap().into_iter().map(usize::from).sum()
     }
 
     pub(crate) fn run_episode(&mut self, episode: &Episode) {

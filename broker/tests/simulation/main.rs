@@ -2,12 +2,14 @@
 //!
 //! Name servers and brokers are started as in production, and clients know only their ports. A seed
 //! chooses a [`topology`] and the episodes of a [`history`]. An episode applies overlapping
-//! [`faults`] under a [`workload`], repairs them, and ends with an [`audit`] of the [`ledger`].
+//! [`faults`] under a [`workload`] and some [`applications`], repairs them, and ends with an
+//! [`audit`] of the [`ledger`].
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds. `RUST_LOG` filters the servers' logs.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod applications;
 mod audit;
 mod client;
 mod cluster;
@@ -15,28 +17,30 @@ mod faults;
 mod history;
 mod ledger;
 mod retention;
-mod runner;
 mod scenarios;
+mod session;
 mod topology;
 mod workload;
 
 use std::ops::Range;
 
-/// `./test.sh system` runs 500, in an optimized build.
-const SEEDS: Range<u64> = 0..12;
+use harness::simulation::{run_seeds, selected_seeds};
+
+/// `./test.sh system` runs 500.
+const SEEDS: Range<u64> = 0..100;
 
 #[test]
 fn every_history_of_a_cluster_keeps_its_promises() {
-    runner::run_seeds(runner::selected_seeds(SEEDS), history::run);
+    run_seeds(selected_seeds(SEEDS), history::run);
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn a_seed_of_a_cluster_replays_exactly() {
-    runner::replay_seeds(runner::selected_seeds(0..2), history::run);
+    harness::simulation::replay_seeds(selected_seeds(0..2), history::run);
 }
 
 #[test]
 fn a_copy_with_a_smaller_disk_makes_room_and_keeps_waiting_messages() {
-    runner::run_seeds(runner::selected_seeds(0..2), retention::run);
+    run_seeds(selected_seeds(0..2), retention::run);
 }

@@ -1,4 +1,5 @@
-//! A slave must delete files long before its master, and a message waits in the oldest one.
+//! A slave must delete files long before its master, and the oldest one has a message that waits,
+//! and the only one of a key.
 
 use anyhow::ensure;
 use fastrand::Rng;
@@ -18,6 +19,7 @@ const MODES: [Mode; 4] = [
 ];
 /// Both wait for longer than it takes to fill the disk.
 const DELAYS: [&str; 2] = ["TIMER_DELAY_SEC\u{1}120\u{2}", "DELAY\u{1}6\u{2}"];
+const COMPACTED_TOPIC: &str = "compacted";
 const DELAY_MS: u64 = 120_000;
 /// Each file takes 1 % of the disk, of which other files have left less than that many.
 const FILES: usize = 26;
@@ -46,7 +48,13 @@ pub(crate) fn run(seed: u64) {
         history.cluster.address(master),
     );
     let (target, delay) = (Target { group: 0, address }, rng.choice(DELAYS).unwrap());
-    let send = async move { clients.send_deferred(&target, delay).await.unwrap().0 };
+    let send = async move {
+        let (address, policy) = (&target.address, "+cleanup.policy=COMPACTION");
+        assert!(clients.create_topic(address, COMPACTED_TOPIC, policy).await);
+        let keyed = send_request(COMPACTED_TOPIC, 0, 2, "KEYS\u{1}key\u{2}", b"value");
+        clients.admin.call(address, keyed).await.unwrap();
+        clients.send_deferred(&target, delay).await.unwrap().0
+    };
     let waiting = history.cluster.block_on(send);
     let pause_ms = rng.choice([0, 500, 2_000]).unwrap();
     let restart_at = rng.usize(FILES * 3 / 4..FILES);
@@ -86,6 +94,12 @@ pub(crate) fn run(seed: u64) {
                 copies == 1,
                 "{address} has the waiting message {copies} times"
             );
+            let first = clients
+                .admin
+                .min_offset(address, COMPACTED_TOPIC, 0)
+                .await?;
+            let values = clients.admin.pull(address, COMPACTED_TOPIC, 0, first, 1);
+            ensure!(!values.await?.0.is_empty(), "{address} has lost a key");
         }
         Ok(())
     });

@@ -1,9 +1,11 @@
 //! Episodes that few histories draw, or that promise more than a history checks.
 
+use harness::simulation::{run_seeds, selected_seeds};
+
+use crate::applications::Application;
 use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::history::{History, RECOVERY_LIMIT_MS};
-use crate::runner::{run_seeds, selected_seeds};
 use crate::topology::{Mode, ServerId, Topology};
 
 /// A settled group, its master, and one of its slaves.
@@ -53,5 +55,17 @@ fn a_route_keeps_its_master_until_the_successor_has_registered() {
             Fault::WaitMs(4_000),
         ]));
         assert_eq!(history.master(0), slave);
+    });
+}
+
+/// In a history, an application may give up before its checks.
+#[test]
+fn every_application_outlives_its_master() {
+    run_seeds(selected_seeds(0..3), |seed| {
+        let mode = [Mode::DLedger, Mode::FailoverPreferred, Mode::FixedSync][seed as usize % 3];
+        let (mut history, master, _) = start(mode, seed);
+        let kill = Episode(vec![Fault::IdleMs(4_000), Fault::Kill(master)]);
+        let checked = history.run_with_applications(&kill, 0, &Application::ALL);
+        assert_eq!(checked, Application::ALL.len());
     });
 }

@@ -190,6 +190,9 @@ impl Topology {
             grpc_server_port: GRPC_PORT,
             auto_create_topic_enable: false,
             slave_read_enable: true,
+            recall_message_enable: true,
+            enable_lmq: true,
+            enable_multi_dispatch: true,
             authentication_enabled: self.authenticates,
             authorization_enabled: self.authenticates,
             init_authentication_user: Redacted(format!(

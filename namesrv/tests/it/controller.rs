@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use admin::AdminClient;
 use config::key::Redacted;
+use harness::{TIMEOUT, admin_client_on, apply, eventually, free_port, simulated_test};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::controller::admin::{CleanControllerBrokerDataRequestHeader, SyncStateSet};
 use protocol::controller::{
@@ -14,66 +15,34 @@ use protocol::controller::{
 };
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::{Credentials, RemotingClient};
-use tokio::runtime::Runtime;
+use runtime::simulation::{Host, Process};
+use tokio::time::Instant;
 
-use crate::ports::free_port;
-use crate::{TIMEOUT, config, registration};
+use crate::{config, registration};
 
 const GROUP: &str = "broker-a";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// No stall of a busy machine is this long. Tests that wait for a lease to end use the default.
-const LONG_ELECTION_TIMEOUT_MS: u32 = 40_000;
 
-fn admin_client(client: RemotingClient, name_server: impl Into<String>) -> AdminClient {
-    AdminClient::new(client, name_server).with_timeout(TIMEOUT)
-}
-
-async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(result) = attempt().await {
-            return result;
-        }
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// A name server with a runtime of one thread, so that it can be frozen.
+/// A name server in a process of its own.
 struct TestPeer {
     config: NamesrvConfig,
     /// The controller's port.
     address: String,
     server: Option<NameServer>,
-    runtime: Option<Runtime>,
+    process: Process,
     _directory: tempfile::TempDir,
 }
 
 impl TestPeer {
-    fn runtime(&self) -> &Runtime {
-        self.runtime.as_ref().unwrap()
-    }
-
     async fn start(&mut self) {
-        let starting = self.runtime().spawn(NameServer::start(self.config.clone()));
+        let starting = self.process.spawn(NameServer::start(self.config.clone()));
         self.server = Some(starting.await.unwrap().unwrap());
     }
 
     /// As a kill for the others: nothing is handed over.
     async fn stop(&mut self) {
-        self.server.take().unwrap().shutdown().await;
-    }
-
-    /// Its connections stay open and silent until the result is dropped.
-    async fn freeze(&self) -> std::sync::mpsc::Sender<()> {
-        let (thaw, thawed) = std::sync::mpsc::channel();
-        let (frozen, is_frozen) = tokio::sync::oneshot::channel();
-        self.runtime().spawn(async move {
-            frozen.send(()).unwrap();
-            let _ = thawed.recv();
-        });
-        is_frozen.await.unwrap();
-        thaw
+        let server = self.server.take().unwrap();
+        self.process.spawn(server.shutdown()).await.unwrap();
     }
 
     fn lose_volume(&self) {
@@ -101,16 +70,6 @@ impl TestPeer {
     }
 }
 
-impl Drop for TestPeer {
-    fn drop(&mut self) {
-        self.runtime.take().unwrap().shutdown_background();
-    }
-}
-
-fn default_timeout(config: &mut NamesrvConfig) {
-    config.election_timeout_ms = NamesrvConfig::default().election_timeout_ms;
-}
-
 struct TestController {
     peers: Vec<TestPeer>,
 }
@@ -122,7 +81,7 @@ impl TestController {
 
     async fn start_with(count: usize, change: impl Fn(&mut NamesrvConfig)) -> Self {
         let addresses: Vec<_> = (0..count)
-            .map(|_| format!("localhost:{}", free_port()))
+            .map(|_| format!("127.0.0.1:{}", free_port()))
             .collect();
         let list: Vec<_> = (addresses.iter().enumerate())
             .map(|(k, at)| format!("n{k}-{at}"))
@@ -135,16 +94,14 @@ impl TestController {
                 controller_d_leger_group: "group1".to_owned(),
                 controller_d_leger_peers: list.join(";"),
                 controller_d_leger_self_id: format!("n{k}"),
-                election_timeout_ms: LONG_ELECTION_TIMEOUT_MS.into(),
                 ..config(directory.path())
             };
             change(&mut config);
-            let mut runtime = tokio::runtime::Builder::new_multi_thread();
             let mut peer = TestPeer {
                 config,
                 address,
                 server: None,
-                runtime: Some(runtime.worker_threads(1).enable_all().build().unwrap()),
+                process: Host::current().start_process(),
                 _directory: directory,
             };
             peer.start().await;
@@ -160,7 +117,7 @@ impl TestController {
 
     /// A client of one main port.
     fn admin(&self, peer: usize) -> AdminClient {
-        admin_client(RemotingClient::default(), self.peers[peer].main_port())
+        admin_client_on(RemotingClient::default(), self.peers[peer].main_port())
     }
 
     /// The row of the group, from the leader.
@@ -294,7 +251,7 @@ async fn pair(controller: &TestController) -> (TestMember, TestMember, GroupStat
     (master, slave, row)
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn the_table_survives_the_loss_of_the_leader_and_a_restart_of_all() {
     let mut controller = TestController::start(3).await;
     let (mut master, _slave, row) = pair(&controller).await;
@@ -303,7 +260,7 @@ async fn the_table_survives_the_loss_of_the_leader_and_a_restart_of_all() {
     controller.peers[old].stop().await;
     let stopped = Instant::now();
     controller.leader().await;
-    println!("a new leader after {:?}", stopped.elapsed());
+    assert!(stopped.elapsed() < Duration::from_secs(1));
     assert_eq!(controller.row().await, Some(row));
 
     let row = master.propose(&controller, &[1]).await;
@@ -316,19 +273,19 @@ async fn the_table_survives_the_loss_of_the_leader_and_a_restart_of_all() {
     assert_eq!(controller.row().await, Some(row));
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
-    let controller = TestController::start_with(3, default_timeout).await;
+    let controller = TestController::start(3).await;
     let (mut master, mut slave, row) = pair(&controller).await;
     controller.await_copies(&row).await;
     let old = controller.leader().await;
     let frozen = Instant::now();
-    let thaw = controller.peers[old].freeze().await;
+    controller.peers[old].process.pause();
     eventually("another leader", async || {
         (controller.leader().await != old).then_some(())
     })
     .await;
-    println!("a new leader after {:?}", frozen.elapsed());
+    assert!(frozen.elapsed() < Duration::from_secs(5));
     slave.report.activity = MemberActivity::MasterSilent;
     let is_new = |row: &GroupState| row.master == 2;
     eventually("a new master", async || {
@@ -338,16 +295,12 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
     // The new leader has listened for the old master first.
     assert!(frozen.elapsed() >= row.election_timeout.duration());
 
-    let thawing = async { drop(thaw) };
+    let thawing = async { controller.peers[old].process.resume() };
     let (answer, ()) = tokio::join!(master.send(&controller.peers[old].address), thawing);
-    if answer.code != response::CONTROLLER_NOT_LEADER {
-        // A slow machine has had another election meanwhile.
-        let answer: MemberHeartbeatResponse = answer.json().unwrap();
-        assert_eq!(answer.state.unwrap().master, 2);
-    }
+    assert_eq!(answer.code, response::CONTROLLER_NOT_LEADER);
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn an_empty_volume_has_no_vote_until_it_has_copied_the_compacted_log() {
     let mut controller = TestController::start(3).await;
     let (mut master, _slave, row) = pair(&controller).await;
@@ -380,7 +333,7 @@ async fn an_empty_volume_has_no_vote_until_it_has_copied_the_compacted_log() {
     assert_eq!(controller.row().await, Some(row));
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn after_the_loss_of_all_volumes_rows_are_rebuilt_from_heartbeats() {
     let mut controller = TestController::start(3).await;
     let (mut master, mut slave, old) = pair(&controller).await;
@@ -401,9 +354,9 @@ async fn after_the_loss_of_all_volumes_rows_are_rebuilt_from_heartbeats() {
     assert!(row.version > old.version);
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
-    let mut controller = TestController::start_with(3, default_timeout).await;
+    let mut controller = TestController::start(3).await;
     let (mut master, _slave, _) = pair(&controller).await;
     let leader = controller.leader().await;
     for peer in (0..3).filter(|peer| *peer != leader) {
@@ -433,7 +386,7 @@ async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
     master.propose(&controller, &[1]).await;
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn heartbeats_write_nothing_and_a_closed_connection_counts_at_once() {
     let controller = TestController::start(1).await;
     let (mut master, mut slave, _) = pair(&controller).await;
@@ -464,7 +417,7 @@ async fn heartbeats_write_nothing_and_a_closed_connection_counts_at_once() {
     assert!(peer.has_metric(r#"rocketmq_controller_elections_total{reason="MasterLost"} 1"#));
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn a_failed_write_is_not_confirmed_and_the_controller_recovers() {
     let controller = TestController::start(1).await;
     let (mut master, _slave, row) = pair(&controller).await;
@@ -478,7 +431,7 @@ async fn a_failed_write_is_not_confirmed_and_the_controller_recovers() {
     master.propose(&controller, &[1]).await;
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn every_main_port_serves_administrators() {
     let controller = TestController::start(3).await;
     let (mut master, mut slave, row) = pair(&controller).await;
@@ -493,7 +446,7 @@ async fn every_main_port_serves_administrators() {
     );
 
     // The port of a follower names the leader.
-    let direct = admin_client(
+    let direct = admin_client_on(
         RemotingClient::default(),
         &controller.peers[follower].address,
     );
@@ -514,7 +467,7 @@ async fn every_main_port_serves_administrators() {
     assert_eq!(controller.row().await.unwrap().master, 2);
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_are_forgotten() {
     let controller = TestController::start(1).await;
     let (mut master, mut slave, _) = pair(&controller).await;
@@ -581,7 +534,7 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
     assert_eq!(controller.row().await, None);
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn with_an_account_only_its_owner_changes_anything() {
     let account = |user: &str| {
         Redacted(format!(
@@ -631,7 +584,7 @@ async fn with_an_account_only_its_owner_changes_anything() {
         }
     }
     let follower = &controller.peers[(controller.leader().await + 1) % 3];
-    let admin = admin_client(signed_as("old", "hidden-old"), follower.main_port());
+    let admin = admin_client_on(signed_as("old", "hidden-old"), follower.main_port());
     eventually("a forwarded promotion", async || {
         member.beat(&controller).await;
         admin.promote(GROUP, Some(1), false).await.ok()
@@ -643,7 +596,7 @@ async fn with_an_account_only_its_owner_changes_anything() {
     assert!(!String::from_utf8_lossy(&keys).contains("hidden"));
 }
 
-#[tokio::test]
+#[apply(simulated_test!)]
 async fn another_list_of_peers_is_refused_on_the_network_and_at_the_start() {
     let mut controller = TestController::start(1).await;
     controller.leader().await;

@@ -2,25 +2,19 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod controller;
-#[allow(unreachable_pub, reason = "the file belongs to a library")]
-#[path = "../../../tests/harness/src/ports.rs"]
-mod ports;
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::Duration;
 
+use harness::TIMEOUT;
 use namesrv::{NameServer, NamesrvConfig, NamesrvStartError};
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig, TopicRouteData,
 };
 use protocol::{LanguageCode, RemotingCommand, request_code as request, response_code as response};
 use remoting::{ClientConfig, RemotingClient};
-
-/// Limit of every wait. Only a failing test reaches it, even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct TestNameServer {
     server: NameServer,

@@ -7,6 +7,14 @@ use fastrand::Rng;
 /// The same as that of the property tests, in `.cargo/config.toml`.
 const DEFAULT_SEED: u64 = 4_907;
 
+/// Set for the process that runs one seed of a simulation.
+pub(crate) const CHILD_SEED: &str = "SIMULATION_CHILD_SEED";
+
+/// Whether this test runs on simulated time.
+pub fn is_simulated() -> bool {
+    env_number(CHILD_SEED).is_some()
+}
+
 /// A number from the environment, for manual runs.
 pub fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;

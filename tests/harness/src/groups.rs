@@ -15,7 +15,8 @@ pub const LONG_ELECTION_TIMEOUT_MS: i32 = TIMEOUT.as_millis() as i32 / 3;
 /// The limits within which a member of a group expects the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupTimeouts {
-    /// No stall of a busy machine causes an election or fails a send.
+    /// No stall of a busy machine causes an election or fails a send. Simulated time has no
+    /// stalls, so the defaults stay there.
     Long,
     /// For a test that stages a silent failure. It must tolerate further elections.
     Default,
@@ -26,10 +27,10 @@ impl GroupTimeouts {
     pub fn properties(self) -> String {
         let ms = LONG_ELECTION_TIMEOUT_MS;
         match self {
-            Self::Long => {
+            Self::Long if !crate::is_simulated() => {
                 format!("electionTimeoutMs={ms}\nslaveTimeout={ms}\nsyncFlushTimeout={ms}\n")
             }
-            Self::Default => String::new(),
+            _ => String::new(),
         }
     }
 

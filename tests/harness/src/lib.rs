@@ -1,7 +1,7 @@
 //! What the integration tests share: servers in this process, requests, waits and network faults.
 //!
-//! A test waits for a condition with [`eventually`], and asserts no upper bound on wall time.
-//! Helpers panic instead of returning errors.
+//! A test waits for a condition with [`eventually`], and asserts an upper bound only on simulated
+//! time. Helpers panic instead of returning errors.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,6 +12,8 @@ mod environment;
 mod groups;
 mod ports;
 pub mod proxy;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod test_broker;
 mod volume;
 mod wait;
@@ -21,10 +23,12 @@ pub use client::{
 };
 pub use clock::AdjustableClock;
 pub use cluster::{TestCluster, broker_config, name_server, name_server_config};
-pub use environment::{env_number, run_in_child_process, seeded_rng};
+pub use environment::{env_number, is_simulated, run_in_child_process, seeded_rng};
 pub use groups::{
     GroupPermit, GroupTimeouts, LONG_ELECTION_TIMEOUT_MS, group_permit, group_permit_blocking,
 };
+#[cfg(feature = "simulation")]
+pub use macro_rules_attribute::apply;
 pub use ports::{free_port, free_ports};
 pub use test_broker::{
     TestBroker, TestBrokerBuilder, settled_log_end, small_config, spawn_broker, start_broker,

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use runtime::net::{BoundListener, TcpListener, TcpStream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
@@ -92,11 +92,11 @@ impl FaultProxy {
 
     /// Listens on this address and forwards to `server`.
     pub async fn start_at(address: SocketAddr, server: SocketAddr) -> io::Result<Self> {
-        let listener = TcpListener::bind(address).await?;
+        let listener = BoundListener::bind(address)?.register()?;
         let address = listener.local_addr()?;
         let orders = watch::Sender::new(FaultConfig::default());
         let counters = Arc::new(ProxyCounters::default());
-        let task = tokio::spawn(accept(
+        let task = runtime::task::spawn(accept(
             listener,
             server,
             orders.subscribe(),
@@ -176,7 +176,9 @@ async fn accept(
                 let Ok((client, _)) = accepted else { continue };
                 counters.connections.fetch_add(1, Ordering::Relaxed);
                 let (orders, counters) = (orders.clone(), Arc::clone(&counters));
-                open.spawn(async move { forward_connection(client, server, orders, &counters).await });
+                runtime::task::spawn_in(&mut open, async move {
+                    forward_connection(client, server, orders, &counters).await;
+                });
             }
             Some(_) = open.join_next() => {}
         }
@@ -202,8 +204,8 @@ async fn forward_connection(
     // When this task ends, both sockets are closed with a reset.
     reset(&client);
     reset(&server);
-    let (mut of_client, mut to_client) = client.into_split();
-    let (mut of_server, mut to_server) = server.into_split();
+    let (mut of_client, mut to_client) = tokio::io::split(client);
+    let (mut of_server, mut to_server) = tokio::io::split(server);
     let (there, back) = (orders.clone(), orders.clone());
     let ended = async {
         loop {
@@ -220,7 +222,9 @@ async fn forward_connection(
 }
 
 fn reset(stream: &TcpStream) {
-    let _ = stream.set_zero_linger();
+    if let Some(socket) = stream.options() {
+        let _ = socket.set_linger(Some(Duration::ZERO));
+    }
 }
 
 /// Limits the rate: the time at which the next bytes may be sent.
@@ -307,6 +311,8 @@ async fn sleep_until(due: Option<Instant>) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::{TcpListener, TcpStream};
+
     use super::*;
     use crate::wait::{TIMEOUT, eventually};
 

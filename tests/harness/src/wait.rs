@@ -64,7 +64,7 @@ pub fn eventually_blocking<O: PollOutcome>(
     loop {
         match condition().into_result() {
             Ok(value) => return value,
-            Err(last) => std::thread::sleep(next_pause(start, what, &last)),
+            Err(last) => runtime::thread::sleep(next_pause(start, what, &last)),
         }
     }
 }

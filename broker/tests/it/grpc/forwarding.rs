@@ -1,7 +1,7 @@
 //! A member of a group that is not its master, with access control.
 
 use broker::Broker;
-use harness::{GroupTimeouts, free_ports, group_permit, send_request, spawn_broker};
+use harness::{apply, free_ports, send_request, simulated_test, spawn_broker};
 
 use super::shared_service::{PERMISSIONS, with_accounts};
 use super::*;
@@ -24,7 +24,7 @@ async fn group(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
             transaction_check_interval: 100,
             transaction_time_out: 0,
             transaction_check_max: 1_000_000,
-            ..GroupTimeouts::Long.applied_to(with_accounts(directory.path(), PERMISSIONS))
+            ..with_accounts(directory.path(), PERMISSIONS)
         };
         members.push(spawn_broker(config).await);
     }
@@ -36,9 +36,8 @@ async fn group(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
     members.try_into().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client() {
-    let _permit = group_permit().await;
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group(&directories).await;
     let administrator = accounts::client(&follower, "administrator", "secret-2");
@@ -134,9 +133,8 @@ async fn client_of(member: &Broker) -> GrpcTestClient {
         .signed_as("somebody")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_small_send_that_waits_for_the_master_needs_memory() {
-    let _permit = group_permit().await;
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group_with_topic(&directories).await;
     let (client, pool) = (
@@ -167,9 +165,8 @@ async fn a_small_send_that_waits_for_the_master_needs_memory() {
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_forwarded_response_waits_for_its_memory() {
-    let _permit = group_permit().await;
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [master, follower] = group_with_topic(&directories).await;
     let (remoting, client) = (

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use broker::Broker;
-use harness::name_server_config;
+use harness::{apply, name_server_config, simulated_test};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::placement::queue_of_key;
 use tempfile::TempDir;
@@ -191,7 +191,7 @@ fn spread(groups: &[(&'static str, i32)]) -> Vec<Result<QueuePlace, i32>> {
     keys().map(place).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     let groups = BrokerGroups::start(&["a", "b"]).await;
     groups.update_topic("b", 5, FIFO).await;
@@ -250,7 +250,7 @@ fn failing(
     refused
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     let mut groups = BrokerGroups::start(&["a", "b"]).await;
     // Each refusal takes half a second, so the group that leaves has few keys.
@@ -283,7 +283,7 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     groups.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
     let mut groups = BrokerGroups::start(&["a"]).await;
     let copied = format!("{FIFO},+order.queues=x:4:1;y:4:1,+order.writer=x");
@@ -299,7 +299,7 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
     groups.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn keys_follow_the_settings_of_the_groups() {
     let groups = BrokerGroups::start(&["a", "b"]).await;
     // A topic in a store of Apache's broker has no attribute, which means the same.
@@ -345,7 +345,7 @@ async fn keys_follow_the_settings_of_the_groups() {
     groups.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_groups() {
     let mut groups = BrokerGroups::start(&["a", "b", "c"]).await;
     let bound = r#"{"groupName":"G","attributes":{"+lite.bind.topic":"own","+lite.sub.model":"Exclusive"}}"#;

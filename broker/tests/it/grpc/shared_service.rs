@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use broker_core::replication::replicas::{InSyncPolicy, SlaveReplica};
 use config::broker::{BrokerRole, FlushDiskType};
 use config::key::Redacted;
-use harness::send_request;
+use harness::{apply, send_request, simulated_test};
 use protocol::message::{MessageId, MessageRecordView, properties, push_property, records};
 
 use super::*;
@@ -169,7 +169,7 @@ impl ApplicationMessage {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive_them() {
     const MESSAGES: usize = 60;
     let clock = Arc::new(AdjustableClock::default());
@@ -238,7 +238,7 @@ async fn generated_messages_arrive_the_same_whichever_protocols_send_and_receive
     rig.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_send_is_answered_as_its_mode_promises() {
     for (role, expected) in [
         (BrokerRole::AsyncMaster, code::OK),
@@ -265,7 +265,7 @@ async fn a_send_is_answered_as_its_mode_promises() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_sends() {
     let port = free_port();
     let builder = TestBroker::builder().config(|config| {
@@ -310,7 +310,7 @@ async fn a_send_waits_for_the_slave_and_one_client_has_only_its_share_of_such_se
     rig.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_record() {
     let (rig, port) = rig(&Arc::default()).await;
     let client = GrpcTestClient::connect(port, "client").await;
@@ -351,7 +351,7 @@ async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_re
     rig.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_another() {
     let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
@@ -390,7 +390,7 @@ pub(super) fn with_accounts(directory: &std::path::Path, accounts: &str) -> Brok
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_that_one() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(with_accounts(directory.path(), PERMISSIONS)).await;
@@ -426,7 +426,7 @@ async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_tha
     broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn only_a_super_user_may_name_a_principal_also_if_the_request_needs_no_user() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(BrokerConfig {
@@ -453,7 +453,7 @@ async fn only_a_super_user_may_name_a_principal_also_if_the_request_needs_no_use
     broker.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user() {
     let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let names = name_server(directories[2].path()).await;

@@ -2,13 +2,13 @@
 
 use broker::BrokerConfig;
 use broker_core::leadership::Leadership;
-use harness::{eventually, start_broker};
+use harness::{apply, eventually, simulated_test, start_broker};
 use protocol::response_code::SUCCESS;
 
 use super::support::*;
 use crate::support::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
@@ -36,7 +36,7 @@ async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
 
 /// The master has more files than fit into the tail ring, so it reads them from disk, limited by
 /// the configured rate.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_missed() {
     let dir = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
@@ -79,7 +79,7 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_new_slave_begins_with_the_oldest_file_that_its_master_still_has() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
@@ -93,7 +93,7 @@ async fn a_new_slave_begins_with_the_oldest_file_that_its_master_still_has() {
     begins_at(oldest, &master, &slave).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
@@ -115,7 +115,7 @@ async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
 }
 
 /// Two slaves of one master, and a third that connects while messages are sent.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn slaves_come_while_traffic_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
@@ -145,7 +145,7 @@ async fn slaves_come_while_traffic_goes_on() {
 }
 
 /// A slave must not leave its master because name servers restart.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
     let dir = tempfile::tempdir().unwrap();
     let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;

@@ -3,7 +3,7 @@
 
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
-use harness::{eventually, start_broker};
+use harness::{apply, eventually, simulated_test, start_broker};
 use protocol::response_code::SUCCESS;
 
 use super::support::*;
@@ -75,24 +75,24 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
     cut
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_that_is_ahead_is_cut_back() {
     assert!(diverge(50, 0, 20, 100).await > 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn ends_that_differ_within_a_file() {
     assert!(diverge(50, 20, 20, 100).await > 0);
     assert!(diverge(1, 1, 1, 10).await > 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn ends_that_differ_by_several_files() {
     assert!(diverge(40, 60, 90, 4_000).await > 2 * SEGMENT as u64);
     assert!(diverge(90, 90, 20, 4_000).await > 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
     // This does not depend on which log is longer: a master that lost its volume may have accepted
     // more messages since.
@@ -137,12 +137,12 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn equal_histories_are_left_as_they_are() {
     assert_eq!(diverge(60, 30, 0, 4_000).await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn nothing_in_common_is_copied_anew_when_the_masters_log_goes_on_after_the_slaves() {
     let dir = tempfile::tempdir().unwrap();
     let slave_config = slave(dir.path(), 1);
@@ -156,7 +156,7 @@ async fn nothing_in_common_is_copied_anew_when_the_masters_log_goes_on_after_the
 }
 
 /// If a user starts a master with an empty volume by mistake, the slave must keep its copy.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_is_not_emptied_for_an_empty_master() {
     let dir = tempfile::tempdir().unwrap();
     let slave_config = slave(dir.path(), 1);
@@ -176,7 +176,7 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
 }
 
 /// A slave must not replace its master with fewer messages than it reports.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_copies_again_what_its_log_files_miss() {
     let dir = tempfile::tempdir().unwrap();
     let (master_config, slave_config) = (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));

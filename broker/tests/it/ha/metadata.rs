@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
 use broker_core::leadership::{Leadership, NextRole};
-use harness::{eventually, start_broker};
+use harness::{apply, eventually, simulated_test, start_broker};
 use namesrv::NameServer;
 use protocol::body::ClusterInfo;
 use protocol::{RemotingCommand, json, request_code, response_code};
@@ -89,7 +89,7 @@ fn create_group(name: &str) -> RemotingCommand {
         .with_body(format!(r#"{{"groupName":"{name}","retryMaxTimes":3}}"#))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |_| {}).await;
@@ -148,7 +148,7 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     a.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_slave_knows_a_new_topic_without_asking_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |config| {
@@ -175,7 +175,7 @@ async fn a_slave_knows_a_new_topic_without_asking_for_it() {
     a.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |_| {}).await;
@@ -206,7 +206,7 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
     a.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |_| {}).await;
@@ -283,7 +283,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
     b.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn tables_are_given_in_pages_to_who_asks_for_pages() {
     let dir = tempfile::tempdir().unwrap();
     let a = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
@@ -344,7 +344,7 @@ async fn members(name_server: &NameServer, client: &TestClient) -> Vec<(i64, Str
     group.map_or_else(Vec::new, |g| g.broker_addrs.into_iter().collect())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn brokers_of_a_group_talk_where_clients_cannot() {
     let dir = tempfile::tempdir().unwrap();
     let name_server = harness::name_server(dir.path()).await;
@@ -373,7 +373,7 @@ async fn brokers_of_a_group_talk_where_clients_cannot() {
     name_server.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated_test!)]
 async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_it_comes_back() {
     let dir = tempfile::tempdir().unwrap();
     let name_server = harness::name_server(dir.path()).await;

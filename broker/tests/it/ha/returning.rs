@@ -7,7 +7,9 @@ use std::sync::Arc;
 use broker::{Broker, BrokerConfig};
 use broker_core::leadership::Leadership;
 use broker_core::node::role::ReplicaRole;
-use harness::{RecordingClient, eventually, name_server, send_request, spawn_broker};
+use harness::{
+    RecordingClient, apply, eventually, name_server, send_request, simulated_test, spawn_broker,
+};
 use namesrv::NameServer;
 use protocol::response_code::SUCCESS;
 use protocol::{RemotingCommand, request_code};
@@ -58,7 +60,7 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
     (master, slave)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn what_a_power_cut_took_comes_back_from_the_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
@@ -114,7 +116,7 @@ fn has_tables(broker: &Broker) -> bool {
         && broker.state.metadata.offsets.query("G", "T", 0) == Some(7)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
@@ -157,7 +159,7 @@ fn gave_up(master: &Broker) -> bool {
     reason.contains("masterCatchUpGoOn")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
@@ -209,7 +211,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     names.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_new_group_has_nothing_to_ask_for() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
@@ -230,7 +232,7 @@ async fn a_new_group_has_nothing_to_ask_for() {
 
 /// The slaves connect before clients can find the master, so no send is answered
 /// SLAVE_NOT_AVAILABLE because of the restart.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_master_that_was_restarted_is_not_alone_when_it_serves() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
@@ -261,7 +263,7 @@ fn stand_at(broker: &Broker, offset: i64) -> bool {
 
 /// Consumers continue with a slave while the master is down, even if the slave restarts. When the
 /// master is back, they continue at their offsets.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
@@ -317,7 +319,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
 
 /// A master that was only unreachable, or a stock master, does not ask its slaves for offsets, so
 /// the slave sends them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach() {
     let dir = tempfile::tempdir().unwrap();
     let master = spawn_broker(self::master(dir.path(), "ASYNC_MASTER")).await;
@@ -354,7 +356,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn an_offset_that_a_slave_took_for_a_deleted_topic_does_not_reach_the_new_one() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;

@@ -1,15 +1,16 @@
 //! When a synchronous master answers its sends.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker::{Broker, BrokerConfig};
-use harness::{TIMEOUT, eventually, start_broker};
+use harness::{apply, eventually, simulated_test, start_broker};
 use protocol::response_code::{FLUSH_SLAVE_TIMEOUT, SLAVE_NOT_AVAILABLE, SUCCESS};
+use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::support::*;
 use crate::support::*;
@@ -24,13 +25,13 @@ impl FakeSlave {
     async fn follow(master: &Broker, delay: Duration) -> Self {
         let (reports, mut allowed) = watch::channel(true);
         let before = master.state.replicas.list().len();
-        let stream = TcpStream::connect(master.state.node.ha_address())
+        let stream = TcpStream::connect(master.state.node.ha_address().parse().unwrap())
             .await
             .unwrap();
         let end = master.state.store.written();
-        let (mut reader, mut writer) = stream.into_split();
+        let (mut reader, mut writer) = tokio::io::split(stream);
         writer.write_all(&end.to_be_bytes()).await.unwrap();
-        let reading = tokio::spawn(async move {
+        let reading = runtime::task::spawn(async move {
             let (seen, mut latest) = watch::channel(end);
             let telling = async {
                 loop {
@@ -97,7 +98,7 @@ async fn sync_master(dir: &std::path::Path, change: impl FnOnce(&mut BrokerConfi
     start_broker(config).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn without_a_slave_a_send_is_stored_and_answered_so_at_once() {
     let dir = tempfile::tempdir().unwrap();
     // A send that waited for a slave would get no response.
@@ -112,7 +113,7 @@ async fn without_a_slave_a_send_is_stored_and_answered_so_at_once() {
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn an_acknowledged_send_is_on_a_real_slave() {
     for flush in [false, true] {
         let dir = tempfile::tempdir().unwrap();
@@ -145,11 +146,10 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
-        c.slave_timeout = harness::LONG_ELECTION_TIMEOUT_MS;
         c.ha_max_gap_not_in_sync = 10_000;
     })
     .await;
@@ -173,7 +173,7 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn two_copies_elsewhere_when_three_are_asked_for() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| c.in_sync_replicas = 3).await;
@@ -195,16 +195,11 @@ async fn two_copies_elsewhere_when_three_are_asked_for() {
 
 /// A slow slave acknowledges many messages. Waiting sends use no thread, so all of them wait at the
 /// same time.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn many_clients_wait_for_a_slow_slave_at_once() {
     const CLIENTS: usize = 512;
     let dir = tempfile::tempdir().unwrap();
-    let master = sync_master(dir.path(), |c| {
-        // The sends must not time out on a slow machine.
-        c.slave_timeout = TIMEOUT.as_millis() as i32;
-        c.ha_housekeeping_interval = TIMEOUT.as_millis() as i32;
-    })
-    .await;
+    let master = sync_master(dir.path(), |_| {}).await;
     let client = Arc::new(TestClient::of(&master));
     client.sent("the topic", SLAVE_NOT_AVAILABLE).await;
     let slave = FakeSlave::follow(&master, Duration::ZERO).await;
@@ -213,7 +208,9 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
     let mut sends = tokio::task::JoinSet::new();
     for n in 0..CLIENTS {
         let client = Arc::clone(&client);
-        sends.spawn(async move { client.sent(&format!("{n}"), SUCCESS).await });
+        runtime::task::spawn_in(&mut sends, async move {
+            client.sent(&format!("{n}"), SUCCESS).await
+        });
     }
     eventually("all of them wait", async || {
         master.state.acks.waiting() == CLIENTS
@@ -227,7 +224,7 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
     master.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_stop_answers_everybody_who_waits_for_a_slave() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
@@ -242,14 +239,14 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
     slave.falls_silent();
     let waiting = {
         let client = Arc::clone(&client);
-        tokio::spawn(async move { client.call(send("T", "", b"waits")).await.code })
+        runtime::task::spawn(async move { client.call(send("T", "", b"waits")).await.code })
     };
     eventually("it waits", async || master.state.acks.waiting() == 1).await;
     master.shutdown().await;
     assert_eq!(waiting.await.unwrap(), FLUSH_SLAVE_TIMEOUT);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |_| {}).await;

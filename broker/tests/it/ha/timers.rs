@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use broker::{Broker, BrokerConfig};
 use config::broker::BrokerRole;
-use harness::{AdjustableClock, eventually};
+use harness::{AdjustableClock, apply, eventually, simulated_test};
 use store::{Clock, TimerCheckpoint};
 
 use super::support::*;
 use crate::support::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_slave_in_its_masters_place_delivers_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(AdjustableClock::default());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
-use harness::{GroupTimeouts, free_ports, group_permit, small_config};
+use harness::{apply, free_ports, simulated_test, small_config};
 
 use super::*;
 
@@ -25,7 +25,7 @@ async fn start_group(clock: &Arc<AdjustableClock>) -> Vec<TestBroker> {
             min_lite_ttl: 0,
             lite_ttl_check_interval: 1,
             lite_subscription_check_timeout_mills: 86_400_000,
-            ..GroupTimeouts::Long.applied_to(small_config(directory.path()))
+            ..small_config(directory.path())
         };
         let (settings, disk) = (BrokerSettings::new(config).unwrap(), store::RealDisk);
         let broker = Broker::start_on_disk(settings, Arc::clone(clock) as _, Arc::new(disk));
@@ -86,9 +86,8 @@ async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
     got
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated_test!)]
 async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
-    let _permit = group_permit().await;
     let clock = Arc::new(AdjustableClock::default());
     let mut members = start_group(&clock).await;
     let parent =

@@ -11,7 +11,7 @@ mod process;
 pub(crate) mod scheduler;
 pub(crate) mod sync;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use tokio::task::JoinHandle;
@@ -34,6 +34,11 @@ impl Host {
             std::future::pending()
         });
         Self(runtime.wait().clone())
+    }
+
+    /// The host of the calling process.
+    pub fn current() -> Self {
+        Self(scheduler::current_process().host.clone())
     }
 
     /// Starts a process that has no tasks yet.
@@ -68,6 +73,11 @@ impl Process {
     /// A firewall ends the connections to exactly these hosts, and refuses new ones to them.
     pub fn reject(&self, peers: Vec<IpAddr>) {
         self.0.process.reject(peers);
+    }
+
+    /// Destination NAT: new connections of this process to `target` go to `replacement`.
+    pub fn redirect(&self, target: SocketAddr, replacement: SocketAddr) {
+        self.0.process.redirects.lock().insert(target, replacement);
     }
 
     /// `SIGKILL`: the host closes the sockets, and no destructor runs. Memory and open files are

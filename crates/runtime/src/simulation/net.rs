@@ -97,6 +97,7 @@ impl SimulatedStream {
         if process.rejected_peers.lock().contains(&target.ip()) {
             return Err(ErrorKind::ConnectionRefused.into());
         }
+        let target = *process.redirects.lock().get(&target).unwrap_or(&target);
         let handshake =
             tokio::spawn(
                 async move { Ok(Self::open(&process, TcpStream::connect(target).await?)) },

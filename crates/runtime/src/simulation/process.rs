@@ -1,6 +1,7 @@
 //! What a kernel knows about a process.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
@@ -28,6 +29,7 @@ pub(crate) struct ProcessState {
     /// Tasks that wait for a lock. They try again whenever another task has run.
     pub(super) lock_waiters: Mutex<Vec<Waker>>,
     pub(super) rejected_peers: Mutex<Vec<IpAddr>>,
+    pub(super) redirects: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     state: Mutex<RunState>,
     descriptors: Mutex<Vec<Weak<dyn Descriptor>>>,
 }
@@ -38,6 +40,7 @@ impl ProcessState {
             host,
             lock_waiters: Mutex::default(),
             rejected_peers: Mutex::default(),
+            redirects: Mutex::default(),
             state: Mutex::new(RunState::Running),
             descriptors: Mutex::default(),
         }

@@ -13,13 +13,14 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
-const CHILD_SEED: &str = "SIMULATION_CHILD_SEED";
+use crate::environment::CHILD_SEED;
+
 const PASSED: &str = "the history has passed";
 /// Killed servers keep their files open.
 const MAX_OPEN_FILES: u64 = 10_240;
 
 /// The simulated time at the beginning of the current step.
-pub(crate) static STEP_MS: AtomicU64 = AtomicU64::new(0);
+static STEP_MS: AtomicU64 = AtomicU64::new(0);
 
 /// Replaces libc's function, from which hash maps and tokio's `select!` get their seeds.
 ///
@@ -36,7 +37,14 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
     length.cast_signed()
 }
 
-pub(crate) fn selected_seeds(default: Range<u64>) -> Range<u64> {
+/// Runs one tick.
+pub fn step(sim: &mut turmoil::Sim<'_>) {
+    sim.step().unwrap();
+    STEP_MS.store(sim.elapsed().as_millis() as u64, Ordering::Relaxed);
+}
+
+/// The seeds of `SIMULATION_SEEDS=from..to`, if that is set.
+pub fn selected_seeds(default: Range<u64>) -> Range<u64> {
     env::var("SIMULATION_SEEDS").map_or(default, |text| {
         let (from, to) = text.split_once("..").unwrap();
         from.parse().unwrap()..to.parse().unwrap()
@@ -44,7 +52,7 @@ pub(crate) fn selected_seeds(default: Range<u64>) -> Range<u64> {
 }
 
 /// Fails with the log of the first seed that fails, and the reasons of all.
-pub(crate) fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
+pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
     let (seeds, failures) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
     let next_seed = || seeds.lock().unwrap().next();
@@ -67,13 +75,13 @@ pub(crate) fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
             println!("seed {seed}: {}", log.lines().last().unwrap_or_default());
         }
         let next = seed + 1;
-        panic!("SIMULATION_SEEDS={seed}..{next} cargo test -p broker --test simulation {test}");
+        panic!("SIMULATION_SEEDS={seed}..{next} cargo test --workspace {test}");
     }
 }
 
 /// Fails unless two runs of each seed have the same log, with all times and responses.
 #[cfg(target_os = "linux")]
-pub(crate) fn replay_seeds(seeds: Range<u64>, history: fn(u64)) {
+pub fn replay_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
     for seed in seeds {
         let (first, second) = (run_child(&test, seed), run_child(&test, seed));
@@ -90,13 +98,14 @@ fn run_child(test: &str, seed: u64) -> String {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", test, "--nocapture"]);
     command.env(CHILD_SEED, seed.to_string()).env("TZ", "UTC");
+    command.env("TMPDIR", directory.path());
     let output = command.current_dir(&directory).output().unwrap();
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Returns the name of the calling test. In a child process, it runs the history and exits.
 fn enter(history: fn(u64)) -> String {
-    let Some(seed) = harness::env_number(CHILD_SEED) else {
+    let Some(seed) = crate::env_number(CHILD_SEED) else {
         return thread::current().name().unwrap().to_owned();
     };
     std::panic::set_hook(Box::new(|panic| {
@@ -117,7 +126,7 @@ fn enter(history: fn(u64)) -> String {
     });
     loop {
         let before = STEP_MS.load(Ordering::Relaxed);
-        thread::sleep(harness::TIMEOUT);
+        thread::sleep(crate::TIMEOUT);
         let now = STEP_MS.load(Ordering::Relaxed);
         assert!(now > before, "a task spins, or blocks without `runtime`");
     }

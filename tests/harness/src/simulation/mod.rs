@@ -1,0 +1,66 @@
+//! Tests on simulated time (`docs/adr/0016-simulated-threads.md`).
+
+mod runner;
+mod server;
+
+use std::net::Ipv4Addr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use runtime::simulation::Host;
+use runtime::task::Handle;
+
+#[cfg(target_os = "linux")]
+pub use self::runner::replay_seeds;
+pub use self::runner::{run_seeds, selected_seeds, step};
+pub use self::server::SimulatedServer;
+
+/// Real files are younger, so none expires by itself.
+const EPOCH: Duration = Duration::from_secs(1_000_000_000);
+/// Unread writes of a connection before its sender has to wait.
+const TCP_CAPACITY: usize = 4_096;
+const LOOPBACK_LATENCY: Duration = Duration::from_millis(2);
+/// Only a test that waits for ever takes this much simulated time.
+const TEST_LIMIT: Duration = Duration::from_secs(600);
+
+/// A simulation without hosts, in which a message takes about one `tick`.
+pub fn new(seed: u64, tick: Duration) -> turmoil::Sim<'static> {
+    turmoil::Builder::new()
+        .rng_seed(seed)
+        .epoch(UNIX_EPOCH + EPOCH)
+        .tick_duration(tick)
+        .max_message_latency(Duration::ZERO)
+        .tcp_capacity(TCP_CAPACITY)
+        .enable_random_order()
+        .build()
+}
+
+/// Runs `test` as a process of one simulated machine. See [`simulated_test`](crate::simulated_test).
+pub fn run_on_one_host(seed: u64, test: fn() -> std::pin::Pin<Box<dyn Future<Output = ()>>>) {
+    let mut sim = new(seed, LOOPBACK_LATENCY);
+    let process = Host::new(&mut sim, Ipv4Addr::new(10, 0, 0, 1).into()).start_process();
+    let test = process.spawn(async move {
+        // Timer messages are due at whole seconds.
+        tokio::time::sleep(Duration::from_millis(fastrand::u64(..1_000))).await;
+        Handle::current().block_on(test());
+    });
+    while !test.is_finished() {
+        assert!(sim.elapsed() < TEST_LIMIT, "the test does not end");
+        step(&mut sim);
+    }
+}
+
+/// `#[apply(simulated_test!)]` takes the place of `#[tokio::test]`. The test and the servers that it
+/// starts on loopback then run on simulated time, and the same way every time. It must take its
+/// tasks, sockets and wall clock from `runtime`. `SIMULATION_SEEDS=from..to` tries other schedules.
+#[macro_export]
+macro_rules! simulated_test {
+    ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
+        $(#[$attribute])*
+        #[test]
+        fn $name() {
+            $crate::simulation::run_seeds($crate::simulation::selected_seeds(0..1), |seed| {
+                $crate::simulation::run_on_one_host(seed, || Box::pin(async $body));
+            });
+        }
+    };
+}

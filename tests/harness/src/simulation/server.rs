@@ -1,0 +1,68 @@
+//! Servers in simulated processes of their own, on the host of the test.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use runtime::simulation::{Host, Process};
+use runtime::task::Handle;
+use rustix::process::Signal;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
+
+/// Dropping it kills the process.
+pub struct SimulatedServer {
+    process: Process,
+    sigterm: Arc<Notify>,
+    main: JoinHandle<()>,
+}
+
+impl SimulatedServer {
+    /// Blocks until `start` has returned what to do after `SIGTERM`. Connections of the server to
+    /// the first address of a pair in `proxies` go to the second.
+    pub fn start<F: Future<Output = ()> + Send>(
+        proxies: &[(SocketAddr, SocketAddr)],
+        start: impl Future<Output = impl FnOnce() -> F + Send> + Send + 'static,
+    ) -> Self {
+        let (process, sigterm) = (Host::current().start_process(), Arc::new(Notify::new()));
+        for &(target, proxy) in proxies {
+            process.redirect(target, proxy);
+        }
+        let (own, signal) = (process.clone(), Arc::clone(&sigterm));
+        let (started, has_started) = oneshot::channel();
+        let main = process.spawn(async move {
+            let shutdown = start.await;
+            started.send(()).unwrap();
+            signal.notified().await;
+            shutdown().await;
+            own.kill();
+        });
+        Handle::current().block_on(has_started).unwrap();
+        Self {
+            process,
+            sigterm,
+            main,
+        }
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        match signal {
+            Signal::TERM => self.sigterm.notify_one(),
+            Signal::STOP => self.process.pause(),
+            Signal::CONT => self.process.resume(),
+            _ => self.process.kill(),
+        }
+    }
+
+    /// Whether it has shut down.
+    pub fn has_ended(&self) -> bool {
+        self.main.is_finished()
+    }
+}
+
+impl Drop for SimulatedServer {
+    fn drop(&mut self) {
+        self.process.kill();
+        // The host closes the sockets meanwhile.
+        runtime::thread::yield_now();
+    }
+}
