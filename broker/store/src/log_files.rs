@@ -525,7 +525,7 @@ mod tests {
                 keys: "",
             };
             store.append(&[message]).unwrap();
-            store.drive();
+            store.drive_blocking();
             store.advance_confirm(store.written());
             assert!(store.wait_flushed(store.written(), Duration::from_secs(60)));
             ends.push(store.written());

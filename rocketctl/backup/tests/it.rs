@@ -102,7 +102,7 @@ impl BackupFixture {
         };
         for _ in 0..messages {
             self.store.append(&[message]).unwrap();
-            self.store.drive();
+            self.store.drive_blocking();
         }
         assert!(self.store.wait_flushed(self.store.written(), TIMEOUT));
         let table = self.dir.path().join("store/config/consumerOffset.json");

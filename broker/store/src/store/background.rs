@@ -393,7 +393,7 @@ mod tests {
                 keys: "",
             };
             store.append(&[message]).unwrap();
-            store.drive();
+            store.drive_blocking();
         };
         put();
         let ends = store.queues.ends();

@@ -426,9 +426,9 @@ mod tests {
         let properties = format!("KEYS\u{1}{key}\u{2}");
         let message = message(queue, &properties, value.as_bytes());
         while store.append(&[message]).is_err() {
-            store.drive();
+            store.drive_blocking();
         }
-        store.drive();
+        store.drive_blocking();
     }
 
     /// All records from `from` on, as place, key and value.
@@ -465,7 +465,7 @@ mod tests {
             loop {
                 let appended = store.appended();
                 while store.confirm_offset() < appended {
-                    store.drive();
+                    store.drive_blocking();
                 }
                 if newest.catch_up(&RUNNING).unwrap() == 0 {
                     break;
@@ -478,7 +478,7 @@ mod tests {
                     while newest.is_newest(&record)
                         && store.append_copies(&[(record, message)]).is_err()
                     {
-                        store.drive();
+                        store.drive_blocking();
                     }
                 }
             }

@@ -282,7 +282,7 @@ mod tests {
         let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         while store.written() < 2 * store.segment_size() {
             store.append_entry(1, 1, &[7; 1_000]).unwrap();
-            store.drive();
+            store.drive_blocking();
         }
         assert_eq!(store.log_start().1, 0);
         // The next step of retention would delete the file.

@@ -19,6 +19,15 @@ impl MessageStore {
         }
     }
 
+    /// Like [`MessageStore::drive`], but waits for a thread that is writing. Afterwards, all that
+    /// was appended or confirmed before has taken effect, unless a write has failed.
+    pub fn drive_blocking(&self) {
+        let mut writer = self.writer.lock();
+        while self.write_round(&mut writer) {}
+        drop(writer);
+        self.drive();
+    }
+
     /// Like [`MessageStore::drive`]. Returns false if work remains after this many rounds.
     pub(super) fn drive_rounds(&self, rounds: usize) -> bool {
         let has_work = || self.has_work();

@@ -106,7 +106,7 @@ fn statuses_and_limits_are_upstream_s() {
             }],
         )
         .unwrap();
-        store.drive();
+        store.drive_blocking();
     }
     assert_eq!(status("t", 100), (GetMessageStatus::OffsetOverflowOne, 100));
     assert_eq!(
@@ -207,7 +207,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
     )
     .unwrap();
     assert!(heard.lock().unwrap().is_empty());
-    store.drive();
+    store.drive_blocking();
     assert_eq!(*heard.lock().unwrap(), [0, 1, -1]);
 }
 
@@ -225,11 +225,13 @@ fn external_confirm_holds_back_what_is_visible() {
         (first.phy_offset, 1)
     );
     store.advance_confirm(first.end);
+    store.drive_blocking();
     assert_eq!(
         (store.confirm_offset(), store.max_offset("t", 0)),
         (first.end, 2)
     );
     store.advance_confirm(u64::MAX);
+    store.drive_blocking();
     assert_eq!(
         (store.confirm_offset(), store.max_offset("t", 0)),
         (second.end, 3)
@@ -249,6 +251,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
     slave.require_gate();
     slave.follow_log().unwrap();
     slave.advance_confirm(u64::MAX);
+    slave.drive_blocking();
     for (limit, border) in [
         (records[0].end - 1, 0),
         (records[1].end + 1, records[1].end),
@@ -256,6 +259,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
         (records[4].end - 1, records[4].phy_offset),
     ] {
         master.advance_confirm(limit);
+        master.drive_blocking();
         wait(|| master.confirm_offset() == border);
         while slave.appended() < limit {
             let (at, mut bytes) = (slave.appended(), Vec::new());
@@ -263,7 +267,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
             master.read_range(at, size, &mut bytes).unwrap();
             slave.append_raw(at, &bytes).unwrap();
         }
-        slave.drive();
+        slave.drive_blocking();
         wait(|| slave.written() == limit && slave.confirm_offset() == border);
         // This waits for the writer, which must not go on looking at the partial record.
         slave.follow_log().unwrap();
@@ -273,6 +277,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
     master.follow_log().unwrap();
     assert_eq!(master.last_record_end().unwrap(), records[5].end);
     master.advance_confirm(u64::MAX);
+    master.drive_blocking();
     wait(|| master.max_offset("t", 0) == 6);
     slave.shutdown();
 }
@@ -297,7 +302,7 @@ fn keys_and_times_find_their_records() {
         )
         .unwrap();
     }
-    store.drive();
+    store.drive_blocking();
     let offsets = |store: &MessageStore, key: &str, begin, end| -> Vec<i64> {
         store
             .query("t", key, 64, begin, end)
@@ -345,7 +350,7 @@ fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
         ..TestMessage::default()
     };
     append(&store, "t", 0, &[message]).unwrap();
-    store.drive();
+    store.drive_blocking();
     let time = |path: &Path, at: usize| {
         let bytes = fs::read(path).unwrap_or_default();
         bytes

@@ -136,7 +136,7 @@ pub(crate) fn put(store: &MessageStore, topic: &str, queue_id: i32, body: &[u8])
         }],
     )
     .unwrap();
-    store.drive();
+    store.drive_blocking();
     appended
 }
 

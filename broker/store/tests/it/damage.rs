@@ -94,7 +94,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
             ..Default::default()
         };
         append(&store, "t", i32::from(i % 2), &[message]).unwrap();
-        store.drive();
+        store.drive_blocking();
     }
     store.shutdown();
     drop(store);

@@ -191,7 +191,7 @@ fn too_much_unflushed_is_answered_busy() {
                 ..Default::default()
             }],
         ) {
-            Ok(_) => store.drive(),
+            Ok(_) => store.drive_blocking(),
             Err(error) => {
                 busy = Some(error);
                 break;
@@ -215,11 +215,13 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
-    store.drive();
+    store.drive_blocking();
     store.advance_confirm(first.end());
+    store.drive_blocking();
     store.open_gate(1).unwrap();
     let kept = put(&store, "t", 0, b"kept");
     store.advance_confirm(kept.end);
+    store.drive_blocking();
     assert!(store.has_capacity(100_000));
     disk.write.store(3, Ordering::SeqCst);
     put(&store, "t", 0, b"not written");
@@ -238,15 +240,15 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     wait(|| store.has_capacity(1) && store.writable().is_ok());
     let own = store.append_entry(3, 1, b"").unwrap();
     store.open_gate(3).unwrap_err();
-    store.drive();
-    // A thread of the store may be writing the entry.
-    wait(|| store.written() >= own.end());
+    store.drive_blocking();
     store.advance_confirm(own.end());
+    store.drive_blocking();
     store.open_gate(3).unwrap();
     let next = put(&store, "t", 0, b"next");
     assert_eq!(next.queue_offset, 1);
     wait(|| store.written() >= next.end);
     store.advance_confirm(next.end);
+    store.drive_blocking();
     assert_eq!(bodies(&store, "t", 0, 0), [b"kept", b"next"]);
     crash(store);
     let store = open(config);
@@ -264,8 +266,9 @@ fn a_log_is_given_up_on_a_full_disk() {
     let clock = TestClock::at(1_700_000_000_000);
     let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
-    store.drive();
+    store.drive_blocking();
     store.advance_confirm(first.end());
+    store.drive_blocking();
     store.open_gate(1).unwrap();
     let keyed = TestMessage {
         body: b"body",
@@ -275,8 +278,9 @@ fn a_log_is_given_up_on_a_full_disk() {
     for _ in 0..20 {
         append(&store, "t", 0, &[keyed]).unwrap();
     }
-    store.drive();
+    store.drive_blocking();
     store.advance_confirm(store.written());
+    store.drive_blocking();
     disk.write.store(3, Ordering::SeqCst);
     put(&store, "t", 0, b"not written");
     let entry = store::RaftEntryId { index: 99, term: 2 };

@@ -25,13 +25,15 @@ fn framed(root: &Path) -> StoreConfig {
 /// Makes this store the leader: appends an entry without messages, commits it and opens the gate.
 fn lead(store: &MessageStore, term: u64) {
     let frame = store.append_entry(term, OWN, b"").unwrap();
-    store.drive();
+    store.drive_blocking();
     store.advance_confirm(frame.end());
+    store.drive_blocking();
     store.open_gate(term).unwrap();
 }
 
 fn commit_all(store: &MessageStore) {
     store.advance_confirm(store.written());
+    store.drive_blocking();
 }
 
 /// Copies all missing entries from one store to another.
@@ -41,7 +43,7 @@ fn copy(from: &MessageStore, to: &MessageStore) {
         let mut bytes = Vec::new();
         from.read_frame(&frame, &mut bytes).unwrap();
         to.append_received(&frame, &bytes).unwrap();
-        to.drive();
+        to.drive_blocking();
     }
 }
 
@@ -77,7 +79,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
         ..TestMessage::default()
     }; 2];
     let first = append(&store, "t", 0, &batch).unwrap();
-    store.drive();
+    store.drive_blocking();
     assert_eq!(store.max_offset("t", 0), 0);
     let frame = store.frame(2).unwrap().unwrap();
     assert_eq!(
@@ -85,6 +87,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
         (1, first.end, frame.position + FRAME_HEADER as u64)
     );
     store.advance_confirm(frame.end());
+    store.drive_blocking();
     assert_eq!(bodies(&store, "t", 0, 0), [b"both", b"both"]);
     let later = put(&store, "t", 0, b"later");
     assert_eq!((later.queue_offset, store.max_offset("t", 0)), (2, 2));
@@ -104,8 +107,10 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
         assert_eq!(frames(&store_again), kept);
         assert!(store_again.max_offset("t", 0) <= 2);
         store_again.advance_confirm(first.end);
+        store_again.drive_blocking();
         assert_eq!(bodies(&store_again, "t", 0, 0).len(), 2);
         store_again.advance_confirm(later.end);
+        store_again.drive_blocking();
         assert_eq!(bodies(&store_again, "t", 0, 2), [b"later"]);
         assert_eq!(put_again(&store_again).queue_offset, 3);
     }
@@ -241,7 +246,7 @@ fn padding_goes_with_the_entry_that_it_was_made_for() {
         assert_eq!(store.appended(), before.end());
         let next = store.append_entry(2, OWN, b"").unwrap();
         assert_eq!((next.index, next.position), (first.index, before.end()));
-        store.drive();
+        store.drive_blocking();
         crash(store);
         assert_eq!(frames(&open(framed(dir.path()))).last(), Some(&next));
     }

@@ -158,12 +158,13 @@ impl ModelMember {
         let frame = self.store().append_entry(self.term, OWN, b"own").unwrap();
         let message = None;
         self.entries.push(ModelEntry { frame, message });
-        self.store().drive();
+        self.store().drive_blocking();
     }
 
     fn commit(&mut self, index: u64) {
         self.committed = index;
         self.store().advance_confirm(self.committed_position());
+        self.store().drive_blocking();
     }
 
     fn follow(&mut self) {
@@ -203,7 +204,7 @@ impl ModelMember {
             let message = None;
             self.entries.push(ModelEntry { frame, message });
         }
-        self.store().drive();
+        self.store().drive_blocking();
     }
 
     fn send(&mut self, queue_id: i32, size: usize) {

@@ -53,7 +53,7 @@ fn with_message<T>(
 fn send(store: &MessageStore, queues: &[&str]) -> AppendResult {
     let properties = format!("INNER_MULTI_DISPATCH\u{1}{}\u{2}", queues.join(","));
     let appended = with_message(store, "t", &properties, |message| store.append(&[message]));
-    store.drive();
+    store.drive_blocking();
     appended.unwrap()
 }
 
@@ -61,7 +61,7 @@ fn remove(store: &MessageStore, queue: &str, end: i64) -> Result<LightQueueRemov
     let removal = with_message(store, STATE_TOPIC, "", |record| {
         store.append_removal(record, &[(queue.to_owned(), end)])
     });
-    store.drive();
+    store.drive_blocking();
     removal
 }
 
@@ -271,9 +271,11 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
     let late = send(&store, &[queue]);
     assert_eq!(range(&store, queue), (0, 2));
     store.advance_confirm(removal.end);
+    store.drive_blocking();
     assert_eq!(store.light_queue(queue), None);
     store.finish_removal(&removal);
     store.advance_confirm(late.end);
+    store.drive_blocking();
     assert_eq!(range(&store, queue), (2, 3));
     assert_eq!(positions(&store, queue, 2), [late.phy_offset]);
 
@@ -282,7 +284,7 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
     let (copy, mut bytes) = (open(config(other.path())), Vec::new());
     store.read_range(0, usize::MAX, &mut bytes).unwrap();
     copy.append_raw(0, &bytes).unwrap();
-    copy.drive();
+    copy.drive_blocking();
     assert_eq!(copy.light_queue(queue), store.light_queue(queue));
 }
 

@@ -17,7 +17,7 @@ fn copy(from: &MessageStore, to: &MessageStore, chunk: usize) {
         let n = from.read_range(position, chunk, &mut bytes).unwrap();
         assert_eq!(n, bytes.len());
         to.append_raw(position, &bytes).unwrap();
-        to.drive();
+        to.drive_blocking();
         to.check_invariants();
     }
 }
@@ -42,7 +42,7 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
                 }],
             )
             .unwrap();
-            master.drive();
+            master.drive_blocking();
         }
         copy(&master, &slave, chunk);
         assert_eq!(slave.confirm_offset(), master.written());
@@ -87,7 +87,7 @@ fn a_half_received_record_is_not_visible_and_can_be_cut() {
         .read_range(0, half.end as usize - 3, &mut bytes)
         .unwrap();
     slave.append_raw(0, &bytes).unwrap();
-    slave.drive();
+    slave.drive_blocking();
     assert_eq!(
         (slave.written(), slave.confirm_offset()),
         (half.end - 3, half.phy_offset)
@@ -170,7 +170,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
             }],
         )
         .unwrap();
-        store.drive();
+        store.drive_blocking();
     }
     put(&store, "idle", 0, b"last");
     assert!(store.wait_flushed(store.written(), TIMEOUT));
@@ -249,7 +249,7 @@ fn many_queues_open_at_once_and_lazily() {
         )
         .unwrap();
     }
-    store.drive();
+    store.drive_blocking();
     store.shutdown();
     drop(store);
     let store = open(config);
@@ -362,7 +362,7 @@ fn lost_and_damaged_index_files_are_rebuilt() {
         };
         append(&store, "t", 0, &[message]).unwrap();
     }
-    store.drive();
+    store.drive_blocking();
     store.shutdown();
     drop(store);
     let index = dir.path().join("index");
@@ -428,7 +428,7 @@ fn index_files_are_deleted_while_queries_read_them() {
             while append(&store, "t", 0, &[message]).is_err() {
                 std::thread::yield_now();
             }
-            store.drive();
+            store.drive_blocking();
             if i % 500 == 499 {
                 assert!(store.wait_flushed(store.written(), TIMEOUT));
                 let before = store.min_phy_offset();

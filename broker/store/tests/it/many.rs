@@ -40,7 +40,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
                 .collect();
             let topic = format!("t{}", n / QUEUES);
             wait(|| append(&store, &topic, n % QUEUES, &messages).is_ok());
-            store.drive();
+            store.drive_blocking();
         }
     }
     println!("appended in {:?}", began.elapsed());

@@ -270,7 +270,7 @@ fn run(ops: Vec<StoreOp>) {
                     })
                     .collect();
                 let appended = append(&store, "q", queue_id, &messages).unwrap();
-                store.drive();
+                store.drive_blocking();
                 for ((body, key), record) in new.into_iter().zip(&appended.records) {
                     let end = record.phy_offset + u64::from(record.size);
                     model.push(ModelMessage {
