@@ -287,12 +287,12 @@ begin() { # starts these parts if they are selected
   for name in "$@"; do
     has "$name" || continue
     case $name in
-      java-*) part "$name" client "${name#*-}" scenarios --only "${SCENARIOS:-}" --suffix "j${name//[^0-9]/}" ;;
+      java-*) part "$name" client "${name#*-}" scenarios --only "${SCENARIOS:-}" --suffix "j${DEFAULT_TIMEOUTS:+d}${name//[^0-9]/}" ;;
       binary-*) jvm_extra=-Drocketmq.serialize.type=ROCKETMQ part "$name" client "${name#*-}" scenarios --suffix "b${name//[^0-9]/}" \
         --only "${SCENARIOS:-sync,async,batch,pull,tags,delay-levels,query-by-id-and-key,offset-search,refusals}" ;;
       spring-* | alibaba-*) part "$name" java "${open[@]}" -Xmx512m -Duser.home="$work" -jar "$out/$name/lib/rocketcluster-clients.jar" "$namesrv" "${grpc[@]}" ;;
       streams-*) part "$name" streams "$name" ;;
-      go) part go "$out/go-clients" -namesrv "$namesrv" ;;
+      go) part go "$out/go-clients" -namesrv "$namesrv" -only "${SCENARIOS:-}" ;;
       python | node) HOME=$work part "$name" "$name/run.sh" "$out" "$namesrv" ;;
       grpc-java) part "$name" java -Xmx512m -Duser.home="$work" -cp "$out/grpc-java-5.2.2/lib/*" rocketcluster.clients.Grpc "${grpc[@]}" ;;
       grpc-go) HOME=$work part "$name" "$out/grpc-go-clients" "${grpc[@]}" ;;
@@ -614,6 +614,15 @@ begin benchmark-4.9.8 benchmark-5.3.3
 end benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3
 alive
 if [ "$servers${SCENARIOS:-}${COMMANDS:-}" = ours ] && ! ./compatibility.sh "$work"; then failed=$((failed + 1)) broken+=(compatibility); fi
+# So far, clients had long timeouts, because they shared the cores. Now each runs one scenario alone, with its defaults.
+if [ -z "${SCENARIOS:-}" ] && [ $failed = 0 ]; then
+  now "with default timeouts"
+  for p in java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust; do
+    rm -f "$work/$p.rc"
+    DEFAULT_TIMEOUTS=yes SCENARIOS=sync begin $p
+    end $p
+  done
+fi
 say "$passed passed, $failed failed in $((SECONDS - began)) s"
 if [ $failed -gt 0 ]; then say "failures in: ${broken[*]}; logs in $work"; exit 1; fi
 [ $passed -gt 0 ] || { say "nothing ran"; exit 1; }

@@ -55,9 +55,11 @@ func (r *rig) producer(options ...producer.Option) rocketmq.Producer {
 		producer.WithGroupName(r.group + "_P"),
 		producer.WithInstanceName(r.instance()),
 		producer.WithRetry(2),
-		producer.WithSendMsgTimeout(request),
 		producer.WithCredentials(credentials),
 	}, options...)
+	if os.Getenv("DEFAULT_TIMEOUTS") == "" {
+		options = append(options, producer.WithSendMsgTimeout(request))
+	}
 	p, err := rocketmq.NewProducer(options...)
 	must(err)
 	must(p.Start())

@@ -24,6 +24,14 @@ const request = 30 * time.Second
 
 var run = fmt.Sprint(time.Now().UnixMilli() % 100_000_000)
 
+var defaultTimeouts = os.Getenv("DEFAULT_TIMEOUTS") != ""
+
+func extendTimeout(client interface{ SetRequestTimeout(time.Duration) }) {
+	if !defaultTimeouts {
+		client.SetRequestTimeout(request)
+	}
+}
+
 // create makes a topic on every broker, with the request that mqadmin sends.
 func create(name string) (string, error) {
 	topic := "T_" + run + "_go_" + name
@@ -65,7 +73,7 @@ func startProducer(config *rmq.Config, topic string) (rmq.Producer, error) {
 	if err != nil {
 		return nil, err
 	}
-	producer.SetRequestTimeout(request)
+	extendTimeout(producer)
 	return producer, producer.Start()
 }
 
@@ -95,7 +103,7 @@ func simple() error {
 	if err != nil {
 		return err
 	}
-	consumer.SetRequestTimeout(request)
+	extendTimeout(consumer)
 	if err := consumer.Start(); err != nil {
 		return err
 	}
@@ -150,7 +158,7 @@ func push() error {
 	if err != nil {
 		return err
 	}
-	consumer.SetRequestTimeout(request)
+	extendTimeout(consumer)
 	if err := consumer.Start(); err != nil {
 		return err
 	}
@@ -175,6 +183,9 @@ func main() {
 	}
 	passed, failed := 0, 0
 	for name, scenario := range map[string]func() error{"simple": simple, "push": push} {
+		if defaultTimeouts && name != "simple" {
+			continue
+		}
 		began := time.Now()
 		if err := scenario(); err != nil {
 			fmt.Println("FAIL", name, err)

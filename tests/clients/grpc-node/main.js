@@ -13,8 +13,10 @@ const PATIENCE_MS = 180000;
 const run = (Date.now() % 1e8).toString(36);
 const brokers = process.argv.slice(2).map(broker => broker.split(':'));
 const silent = { debug() {}, info() {}, warn() {}, error() {} };
+const { DEFAULT_TIMEOUTS } = process.env;
+const settings = { endpoints: `${brokers[0][0]}:${brokers[0][2]}`, namespace: '', logger: silent };
 // The default timeout of 3 s is too short for a busy machine.
-const settings = { endpoints: `${brokers[0][0]}:${brokers[0][2]}`, namespace: '', logger: silent, requestTimeout: 30000 };
+if (!DEFAULT_TIMEOUTS) settings.requestTimeout = 30000;
 
 // Sends a request to a broker with the remoting protocol, as mqadmin does.
 function ask([host, port], code, extFields, body = '') {
@@ -163,7 +165,7 @@ const scenarios = {
 };
 
 (async () => {
-  const verdicts = await Promise.all(Object.entries(scenarios).map(async ([name, scenario]) => {
+  const verdicts = await Promise.all(Object.entries(DEFAULT_TIMEOUTS ? { simple: scenarios.simple } : scenarios).map(async ([name, scenario]) => {
     const began = Date.now();
     try {
       await scenario();

@@ -1,6 +1,7 @@
 """What users of the 5.x client do. Arguments: the brokers, each as HOST:PORT:GRPCPORT."""
 
 import json
+import os
 import socket
 import struct
 import sys
@@ -14,7 +15,9 @@ from rocketmq import (ClientConfiguration, ConsumeResult, Credentials, FilterExp
 PATIENCE = 180
 RUN = format(int(time.time() * 1000) % 10**8, "x")
 BROKERS = [broker.split(":") for broker in sys.argv[1:]]
-CONFIGURATION = ClientConfiguration(f"{BROKERS[0][0]}:{BROKERS[0][2]}", Credentials(), request_timeout=30)  # the default of 3 s is too short for a busy machine
+DEFAULT_TIMEOUTS = "DEFAULT_TIMEOUTS" in os.environ
+TIMEOUTS = {} if DEFAULT_TIMEOUTS else {"request_timeout": 30}  # the default of 3 s is too short for a busy machine
+CONFIGURATION = ClientConfiguration(f"{BROKERS[0][0]}:{BROKERS[0][2]}", Credentials(), **TIMEOUTS)
 
 
 def ask(code, fields, body=b""):
@@ -179,7 +182,8 @@ def main():
             traceback.print_exc()
             verdicts[scenario] = f"FAIL {scenario.__name__} {error!r}"
 
-    threads = [threading.Thread(target=run, args=(scenario,), daemon=True) for scenario in (simple, push, ordered, delayed, transactions)]
+    scenarios = [simple] if DEFAULT_TIMEOUTS else [simple, push, ordered, delayed, transactions]
+    threads = [threading.Thread(target=run, args=(scenario,), daemon=True) for scenario in scenarios]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -190,7 +194,6 @@ def main():
     print(f"{passed} passed, {len(threads) - passed} failed", flush=True)
     sys.stdout.flush()
     # Threads of the client may still run.
-    import os
     os._exit(0 if passed == len(threads) else 1)
 
 

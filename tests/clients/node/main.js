@@ -14,8 +14,10 @@ const PATIENCE_MS = 90000;
 const namesrv = process.argv[2];
 const silent = { debug() {}, info() {}, warn() {}, error() {} };
 // Each scenario adds an `instanceName`, so that it has a client of its own, like an application.
+const { DEFAULT_TIMEOUTS } = process.env;
+const settings = { nameSrv: namesrv, accessKeyId: 'none', accessKeySecret: 'none', httpclient: {}, logger: silent };
 // The default timeout of 3 s is too short for a busy machine.
-const settings = { nameSrv: namesrv, accessKeyId: 'none', accessKeySecret: 'none', httpclient: {}, logger: silent, sendMsgTimeout: 30000 };
+if (!DEFAULT_TIMEOUTS) settings.sendMsgTimeout = 30000;
 
 // Sends a request as this client does, with numbers in the header as JSON numbers.
 function ask(address, code, extFields) {
@@ -102,7 +104,7 @@ const scenarios = {
 
 (async () => {
   let passed = 0;
-  const all = Object.entries(scenarios);
+  const all = Object.entries(DEFAULT_TIMEOUTS ? { sync: scenarios.sync } : scenarios);
   await Promise.all(all.map(async ([ name, run ]) => {
     const topic = `Node_${name}_${process.pid}`;
     try {

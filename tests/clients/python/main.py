@@ -21,6 +21,7 @@ from rocketmq.ffi import _CConsumeStatus, dll
 PATIENCE_S = 90
 # The queues of a topic that a send creates: four on each of the two brokers.
 QUEUES = 8
+DEFAULT_TIMEOUTS = "DEFAULT_TIMEOUTS" in os.environ
 
 
 class Cluster:
@@ -32,7 +33,7 @@ class Cluster:
         return "Python_%s_%s" % (name, self.suffix)
 
     def producer(self, name):
-        producer = Producer("P_%s_%s" % (name, self.suffix), timeout=30_000)
+        producer = Producer("P_%s_%s" % (name, self.suffix), timeout=None if DEFAULT_TIMEOUTS else 30_000)
         producer.set_namesrv_addr(self.namesrv)
         producer.start()
         self.connect(producer)
@@ -188,7 +189,7 @@ def scenario_pull(cluster):
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("--namesrv", required=True)
-    arguments.add_argument("--only", default="")
+    arguments.add_argument("--only", default="sync" if DEFAULT_TIMEOUTS else "")
     arguments.add_argument("--run", help="one scenario, in this process")
     arguments = arguments.parse_args()
     prefix = "scenario_"

@@ -58,6 +58,10 @@ fn create(name: &str, kind: &str) -> Outcome<String> {
     Ok(topic)
 }
 
+fn has_default_timeouts() -> bool {
+    std::env::var_os("DEFAULT_TIMEOUTS").is_some()
+}
+
 fn options() -> ClientOption {
     let broker = std::env::args().nth(1).unwrap_or_default();
     let parts: Vec<&str> = broker.split(':').collect();
@@ -65,7 +69,9 @@ fn options() -> ClientOption {
     options.set_access_url(format!("{}:{}", parts[0], parts[parts.len() - 1]));
     options.set_enable_tls(false);
     // The default of 3 s is too short for a busy machine.
-    options.set_timeout(Duration::from_secs(30));
+    if !has_default_timeouts() {
+        options.set_timeout(Duration::from_secs(30));
+    }
     // A receive asks one queue, which may be empty for ever.
     options.set_long_polling_timeout(Duration::from_secs(2));
     options
@@ -96,7 +102,11 @@ async fn receive(topic: &str, tags: &str, count: usize) -> Outcome<Vec<MessageVi
         let messages = match consumer.receive(topic, &filter).await {
             // This client's deadline is the time of the long poll itself. The broker ends an empty
             // poll half a second earlier, which is not always enough on a busy machine.
-            Err(error) if error.to_string().contains("Timeout expired") => continue,
+            Err(error)
+                if !has_default_timeouts() && error.to_string().contains("Timeout expired") =>
+            {
+                continue;
+            }
             result => result?,
         };
         for message in messages {
@@ -250,14 +260,18 @@ async fn run(name: &str, scenario: impl Future<Output = Outcome>) -> bool {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let results: [bool; 5] = tokio::join!(
-        run("simple", simple()),
-        run("batch", batch()),
-        run("ordered", ordered()),
-        run("delayed", delayed()),
-        run("transactions", transactions()),
-    )
-    .into();
+    let results = if has_default_timeouts() {
+        vec![run("simple", simple()).await]
+    } else {
+        <[bool; 5]>::from(tokio::join!(
+            run("simple", simple()),
+            run("batch", batch()),
+            run("ordered", ordered()),
+            run("delayed", delayed()),
+            run("transactions", transactions()),
+        ))
+        .to_vec()
+    };
     let failed = results.iter().filter(|failed| **failed).count();
     println!("{} passed, {failed} failed", results.len() - failed);
     ExitCode::from(u8::from(failed > 0))

@@ -47,6 +47,7 @@ public final class Grpc {
     private static final Duration PATIENCE = Duration.ofMinutes(3);
     private static final String RUN = Long.toString(System.currentTimeMillis() % 100_000_000, 36);
     private static final String KILLED = System.getProperty("rocketcluster.killed");
+    private static final boolean DEFAULT_TIMEOUTS = System.getenv("DEFAULT_TIMEOUTS") != null;
     private static final ClientServiceProvider PROVIDER = ClientServiceProvider.loadService();
 
     private final String[][] brokers;
@@ -56,7 +57,8 @@ public final class Grpc {
         brokers = List.of(arguments).stream().map(broker -> broker.split(":")).toArray(String[][]::new);
         // A client that knows only the broker that is killed could not find the others.
         String endpoints = List.of(brokers).stream().limit(KILLED == null ? 1 : brokers.length).map(broker -> broker[0] + ":" + broker[2]).collect(Collectors.joining(";"));
-        configuration = ClientConfiguration.newBuilder().setEndpoints(endpoints).setRequestTimeout(Duration.ofSeconds(KILLED == null ? 30 : 3)).build();
+        var builder = ClientConfiguration.newBuilder().setEndpoints(endpoints);
+        configuration = (KILLED != null || DEFAULT_TIMEOUTS ? builder : builder.setRequestTimeout(Duration.ofSeconds(30))).build();
     }
 
     private interface Scenario {
@@ -65,7 +67,7 @@ public final class Grpc {
 
     public static void main(String[] arguments) throws Exception {
         Grpc grpc = new Grpc(arguments);
-        Map<String, Scenario> scenarios = KILLED == null
+        Map<String, Scenario> scenarios = DEFAULT_TIMEOUTS ? Map.of("simple", grpc::simple) : KILLED == null
             ? Map.of("simple", grpc::simple, "push", grpc::push, "transactions", grpc::transactions) : Map.of("killed", grpc::killed);
         int passed = 0;
         for (var scenario : scenarios.entrySet()) {

@@ -39,6 +39,7 @@ final class Rig implements AutoCloseable {
     static final long PATIENCE_NANOS = TimeUnit.MINUTES.toNanos(3);
     /** For one request. Stock clients wait for 3 to 10 s, which a machine with many virtual machines on one core does not always keep. */
     static final int REQUEST_MILLIS = 60_000;
+    private static final boolean DEFAULT_TIMEOUTS = System.getenv("DEFAULT_TIMEOUTS") != null;
     private static volatile long lastMove = System.nanoTime();
 
     final String namesrv;
@@ -94,7 +95,9 @@ final class Rig implements AutoCloseable {
     <T extends ClientConfig> T connect(T client) {
         client.setNamesrvAddr(namesrv);
         client.setInstanceName(instance());
-        client.setMqClientApiTimeout(REQUEST_MILLIS);
+        if (!DEFAULT_TIMEOUTS) {
+            client.setMqClientApiTimeout(REQUEST_MILLIS);
+        }
         return client;
     }
 
@@ -125,7 +128,9 @@ final class Rig implements AutoCloseable {
 
     DefaultMQProducer newProducer() {
         DefaultMQProducer producer = new DefaultMQProducer(group + "_P", hook());
-        producer.setSendMsgTimeout(REQUEST_MILLIS);
+        if (!DEFAULT_TIMEOUTS) {
+            producer.setSendMsgTimeout(REQUEST_MILLIS);
+        }
         if (Boolean.getBoolean("rocketcluster.elected")) {
             // A busy machine may elect a new master at any time. The client repeats a refused send without a pause.
             producer.setRetryTimesWhenSendFailed(3_000);
