@@ -477,12 +477,13 @@ impl Broker {
         if self.context.group.get().is_some() {
             let context = Arc::clone(&self.context);
             let handed = runtime::task::spawn_blocking(move || {
-                context.state.state_log.tick();
+                forward::prepare_transfer(&context.state);
                 if let Some(group) = context.group.get() {
                     group.retire(context.state.node.settings.election_timeout.duration());
                 }
             });
             let _ = handed.await;
+            state.clients.forwarding.end_transfer();
         } else {
             self.ha.retire(state, deadline).await;
         }

@@ -92,7 +92,9 @@ impl<'a> Leadership<'a> {
             NextRole::Slave(broker_id) => self.begin_handover(broker_id),
             NextRole::Undecided => self.0.node.role.update(ReplicaRoleState::withdraw),
         }
+        debug_assert!(!self.0.node.is_master());
         self.0.mark_unknown_behind(committed);
+        debug_assert!(!self.0.state_log.is_writer(), "only a master writes");
     }
 
     /// Makes a broker that is not master a slave in this term. Without `master`, it keeps the

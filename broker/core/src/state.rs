@@ -394,7 +394,8 @@ impl BrokerState {
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
         let (epoch, is_master) = (self.acks.epoch(), self.node.is_master());
-        if !is_master && self.node.elects_master() {
+        if !is_master && (self.node.elects_master() || self.node.role.role() != ReplicaRole::Slave)
+        {
             return Err(DurabilityError::NotMaster.into());
         }
         let result = change()?;

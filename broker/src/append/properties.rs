@@ -125,6 +125,10 @@ const OWNED_BY_BROKER: [&str; 14] = [
     TIMER_ROLLED_FROM,
 ];
 
+pub(crate) fn has_broker_properties(properties: &[u8]) -> bool {
+    (OWNED_BY_BROKER.iter()).any(|name| find_property(properties, name).is_some())
+}
+
 /// Removes the broker's bookkeeping from a client's message. Having it is no error, because clients
 /// send consumed messages again with all their properties.
 ///

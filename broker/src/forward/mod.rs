@@ -49,6 +49,10 @@ const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
 /// Requests of a client that follow each other within this time share one [`max_hold`]. Otherwise
 /// each of a long queue would wait in turn.
 const HOLD_GAP: Duration = Duration::from_millis(500);
+/// A planned change of the master usually takes less than this.
+const HANDOVER_TIME: Duration = Duration::from_millis(500);
+/// A dledger leader gives up a transfer after this time, with the default election timeout.
+const MAX_TRANSFER_TIME: Duration = Duration::from_millis(1_500);
 /// How long the master has for a response. Its longest wait is 12 s, for a reply to a producer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same for a pull or a pop, which may ask to wait for 120 s.
@@ -71,6 +75,8 @@ pub(crate) enum ForwardPolicy {
     Read,
     /// A slave serves it itself while it cannot reach a master.
     IfReachable,
+    /// The same, but it first waits as long as a planned change of the master takes.
+    AfterHandover,
     /// A slave serves it from its own log, unless that may not be a part of the master's. It
     /// refuses while that log is still filling.
     IfUndecided,
@@ -187,8 +193,16 @@ impl RequestForwarder {
                 self.close();
             }
         }
-        let can_serve =
-            policy == ForwardPolicy::IfReachable && role.role == ReplicaRole::Slave && !is_filling;
+        let can_serve = matches!(
+            policy,
+            ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
+        ) && role.role == ReplicaRole::Slave
+            && !is_filling;
+        if policy == ForwardPolicy::AfterHandover
+            && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
+        {
+            return ForwardDecision::Hold(delay);
+        }
         let waits = is_connecting || is_elected && !can_serve;
         match waits.then(|| self.hold(broker)).flatten() {
             Some(delay) => ForwardDecision::Hold(delay),
@@ -207,6 +221,13 @@ impl RequestForwarder {
     /// client has waited long enough.
     pub(crate) fn hold(&mut self, broker: &BrokerState) -> Option<Duration> {
         self.hold_within(max_hold(broker), Instant::now())
+    }
+
+    /// The same for an offset commit after [`prepare_transfer`].
+    pub(crate) fn hold_commit(&mut self, broker: &BrokerState) -> Option<Duration> {
+        let term = broker.node.role.current().term;
+        let is_transferring = (broker.clients.forwarding).is_transferring(term, Instant::now());
+        is_transferring.then(|| self.hold(broker)).flatten()
     }
 
     fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
@@ -283,6 +304,25 @@ pub(crate) fn freeze_timeout(broker: &BrokerState) -> Duration {
 #[inline]
 pub(crate) fn is_serving_master(broker: &BrokerState) -> bool {
     broker.node.is_master() && broker.node.phase() == BrokerLifecyclePhase::Running
+}
+
+/// Before a dledger leader hands over: logs the offsets, and holds later commits for the next
+/// leader. Blocks.
+pub(crate) fn prepare_transfer(broker: &BrokerState) {
+    let role = broker.node.role.current();
+    if role.role == ReplicaRole::Master {
+        let deadline = Instant::now() + MAX_TRANSFER_TIME;
+        (broker.clients.forwarding).begin_transfer(role.term, deadline);
+        broker.state_log.tick();
+    }
+}
+
+/// Whether an elected master may have a successor without knowing it.
+pub(crate) fn may_be_replaced(broker: &BrokerState) -> bool {
+    let now = broker.node.clock.monotonic();
+    let is_isolated = (broker.election.get()).is_some_and(|e| e.member().is_isolated(now));
+    broker.node.elects_master()
+        && (is_isolated || broker.clients.forwarding.was_frozen(Instant::now()))
 }
 
 /// Refuses a request from a [`MasterLink`] to an address that another group has taken over.

@@ -110,7 +110,12 @@ impl GrpcGateway {
         let _memory = may_wait
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
-        if let Some(link) = self.master_link(session, ForwardPolicy::Always).await? {
+        let link = self.master_link(session, ForwardPolicy::Always).await?;
+        if may_wait && queues.is_none() && self.placed_topic(&messages).is_some() {
+            let text = "this broker has only just learned which groups have this topic";
+            return Err(Status::new(code::HA_NOT_AVAILABLE, text));
+        }
+        if let Some(link) = link {
             let sending = self.send_all_to_master(&link, session, caller, queues, messages);
             return Ok(Box::pin(sending).await);
         }

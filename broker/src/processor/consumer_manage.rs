@@ -196,11 +196,18 @@ pub(crate) fn update_consumer_offset(
             format!("the topic {topic} has no queue {queue_id}"),
         ));
     }
-    match broker
-        .metadata
-        .offsets
-        .commit(group, topic, queue_id, offset)
+    let offsets = &broker.metadata.offsets;
+    // What a slave passes on must not undo what consumers have done here since.
+    if let Ok(base) = request.number::<i64>(metadata_sync::BASE_OFFSET)
+        && (offsets
+            .query(group, topic, queue_id)
+            .is_some_and(|own| own != base)
+            || broker.leases.find(group, topic).is_some())
     {
+        offsets.advance(group, topic, queue_id, offset);
+        return ok();
+    }
+    match offsets.commit(group, topic, queue_id, offset) {
         OffsetCommitOutcome::Stored => {
             // A tool resets the offset of a group that pops. Members of a group report only their
             // own progress.

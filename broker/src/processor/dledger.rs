@@ -69,9 +69,13 @@ pub(crate) fn transfer_leadership(
     let group = group(broker)?;
     let header: DLedgerTransferLeadershipRequestHeader = request.header()?;
     let target = header.target_id.as_deref().map(member).transpose()?;
-    // The next leader gets the newest offsets.
-    broker.state.state_log.tick();
-    group.transfer(target).map_err(|why| refused(group, &why))?;
+    crate::forward::prepare_transfer(&broker.state);
+    group.transfer(target).map_err(|why| {
+        if why != member::RaftRequestError::Busy {
+            broker.state.clients.forwarding.end_transfer();
+        }
+        refused(group, &why)
+    })?;
     ok()
 }
 

@@ -192,6 +192,11 @@ impl RemotingService for RequestDispatcher {
         {
             return;
         }
+        if request.header.code == code::UPDATE_CONSUMER_OFFSET
+            && let Some(delay) = forwarder.hold_commit(broker)
+        {
+            return connection.defer_request(delay);
+        }
         match request.header.code {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
                 send_message::send(

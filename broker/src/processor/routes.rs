@@ -232,13 +232,13 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::QUERY_CONSUMER_OFFSET,
         consumer_manage::query_consumer_offset,
     )
-    .forward(ForwardPolicy::IfReachable)
+    .forward(ForwardPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::GET))),
     RequestDispatchEntry::inline(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
-    .forward(ForwardPolicy::IfReachable)
+    .forward(ForwardPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
     RequestDispatchEntry::blocking(
         code::SEARCH_OFFSET_BY_TIMESTAMP,

@@ -355,7 +355,7 @@ fn read_from_disk(
         let draft = PullResponseDraft::begin(&mut out, &job);
         let begun = Instant::now();
         let request = store_request(&reader, &job);
-let mut result = reader.store.get_message_cold(&request, draft.out);
+        let mut result = reader.store.get_message_cold(&request, draft.out);
         let took = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         reader.node.stats.get_time(took);
         if result.suggest_pulling_from_slave
@@ -504,6 +504,10 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
+        // The consumer may have read further at a successor.
+        _ if verdict.next < job.offset && crate::forward::may_be_replaced(broker) => {
+            on_a_slave(verdict, result, job.offset, false, false)
+        }
         _ => verdict,
     }
 }

@@ -38,7 +38,7 @@ use crate::append::half_message;
 use crate::append::inner::{append, queue_of, system_topic};
 use crate::append::properties::{
     LIGHT_QUEUE_PROPERTIES, MessagePropertyScanCache, ScannedMessageProperties, close_properties,
-    has_waited, inherit, inheritable, light_queues, remove_properties, scan,
+    has_broker_properties, has_waited, inherit, inheritable, light_queues, remove_properties, scan,
     strip_broker_properties, tags_code, was_half_message,
 };
 use crate::authorization::{
@@ -292,6 +292,7 @@ impl<'a> MessageAppender<'a> {
             seen = self.choose_light_queues(sent, &topic, properties)?;
         }
 
+        debug_assert!(seen.owned_by_broker || !has_broker_properties(properties));
         // Changes that few messages need. Properties are removed before others are added.
         if seen.owned_by_broker || seen.timer || dead || delay_level > 0 || half {
             if seen.owned_by_broker {

@@ -53,17 +53,9 @@ fn run(seed: u64) -> (Vec<String>, Option<String>) {
     (std::mem::take(&mut history.trace), reason)
 }
 
-fn selected_seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("SIMULATION_SEEDS") else {
-        return SEEDS;
-    };
-    let (from, to) = text.split_once("..").expect("SIMULATION_SEEDS=from..to");
-    from.parse().unwrap()..to.parse().unwrap()
-}
-
 #[test]
 fn every_history_keeps_the_promises_of_its_mode() {
-    let seeds = Mutex::new(selected_seeds());
+    let seeds = Mutex::new(harness::simulation::selected_seeds(SEEDS));
     let failures = Mutex::new(BTreeMap::new());
     let next_seed = || {
         let goes_on = failures.lock().len() < MAX_FAILURES;

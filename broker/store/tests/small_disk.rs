@@ -100,7 +100,7 @@ impl TestProducer {
             };
             match append(store, "t", 0, &[message]) {
                 Ok(appended) => {
-                    store.drive();
+                    store.drive_blocking();
                     if store.written() >= appended.end && store.max_offset("t", 0) > n as i64 {
                         self.acknowledged.push(body);
                     } else {
@@ -264,7 +264,7 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
                 Err(error) => panic!("{error}"),
             }
         });
-        store.drive();
+        store.drive_blocking();
     }
     assert_eq!(store.poisoned(), None);
     assert!(store.min_offset("t", 0) > min);

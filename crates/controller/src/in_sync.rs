@@ -222,6 +222,12 @@ impl InSyncTracker {
     /// The current marks. `required` is the least number of in-sync members, with the master.
     pub fn marks(&mut self, required: usize) -> ReplicationMarks {
         let least = self.awaited().map(|slave| slave.position).min();
+        debug_assert!(
+            (self.committed.iter().chain(self.proposal.iter().flatten()))
+                .filter(|id| **id != self.master)
+                .all(|id| least.is_some_and(|least| least <= self.slaves[id].position)),
+            "the master waits for every member that could be elected"
+        );
         self.confirm = self.confirm.max(least.unwrap_or(0));
         let has_enough = 1 + self.awaited().count() >= required;
         let by_slaves = self.awaited().map(|slave| slave.confirmed_at).min();

@@ -498,6 +498,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let fired = if about_to_campaign && held_back {
             // The lease of the old leader must end all the same.
             raft.election_elapsed += 1;
+            if self.retired {
+                // It would otherwise stay, to forward requests to that leader.
+                raft.leader_id = raft::INVALID_ID;
+            }
             false
         } else {
             self.raw.tick() && !leads

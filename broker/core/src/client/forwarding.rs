@@ -27,6 +27,8 @@ struct ForwardingTimes {
     /// Without a tick before this time, the process was frozen.
     tick_deadline: Option<Instant>,
     woke_up: Option<Instant>,
+    /// The term in which a leadership transfer has begun, and when that is given up.
+    transfer: Option<(u64, Instant)>,
 }
 
 /// Counts a forwarded request as unanswered until it is dropped.
@@ -70,6 +72,22 @@ impl ForwardingState {
         let times = self.times.lock();
         times.tick_deadline.is_some_and(|deadline| now > deadline)
             || times.woke_up.is_some_and(|at| now < at + BACKLOG_TIME)
+    }
+
+    /// Notes that the leader of this term logs its last offsets, and then transfers its leadership.
+    pub fn begin_transfer(&self, term: u64, deadline: Instant) {
+        self.times.lock().transfer = Some((term, deadline));
+    }
+
+    /// Notes that the transfer is over before its deadline.
+    pub fn end_transfer(&self) {
+        self.times.lock().transfer = None;
+    }
+
+    /// Whether an offset that is committed now would not reach the next leader.
+    pub fn is_transferring(&self, term: u64, now: Instant) -> bool {
+        let transfer = self.times.lock().transfer;
+        transfer.is_some_and(|(of, deadline)| of == term && now < deadline)
     }
 
     /// Notes whether this broker, which stops, is still master because nobody could take over.

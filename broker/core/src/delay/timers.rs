@@ -36,9 +36,7 @@ use super::delivery::{
 use crate::service::{NextStep, Service, ServiceSignal};
 use crate::state_log::DeliveryProgress;
 
-/// If the clock is set back by less than this, nothing has to be corrected.
-const SMALL_STEP_MS: i64 = 2_000;
-/// The clock of a slave may be ahead by this much.
+/// The clock of another member may be ahead by this much.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
 /// Interval in which progress is synced to disk while it changes.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
@@ -600,7 +598,13 @@ impl TimerMessageService {
             return Ok(NextStep::Again);
         }
         let now = self.clock.now_ms();
-        if delivers && now + SMALL_STEP_MS < work.progress.read_time_ms {
+        if delivers && now < work.progress.read_time_ms {
+            // Setting the progress back would let the next master repeat deliveries.
+            if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
+                let mut inbox = self.inbox.lock();
+                inbox.expiring = inbox.expiring.take().or(expiring);
+                return Ok(NextStep::At(work.progress.read_time_ms));
+            }
             self.clock_set_back(work, now)?;
         }
         let queue = self.store.find_queue(TIMER_TOPIC, 0);

@@ -212,6 +212,10 @@ impl StateLog {
         self.catch_up_or_detach(&mut inner);
         // On a full disk, a newer snapshot cannot be written before this part is deleted.
         if inner.releasable_until >= log.end {
+            debug_assert!(
+                inner.snapshot.as_ref().is_none_or(|s| s.start >= log.end),
+                "retention never passes the newest snapshot"
+            );
             return true;
         }
         // If this part ends with the snapshot and nothing follows, a new one would only move it.

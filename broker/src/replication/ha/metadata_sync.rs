@@ -45,6 +45,8 @@ pub(crate) const OFFSETS_AFTER: &str = "offsetsAfter";
 /// A field of request 15 and of the response to 43 that upstream does not know: the
 /// [`broker_core::state_log::StateLog::read_position`] of a slave that hands offsets back.
 pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
+/// The ext field with [`SlaveOffsetCommit::base_offset`].
+pub(crate) const BASE_OFFSET: &str = "baseOffset";
 
 /// A field of the response to request 45 that upstream does not know: all messages that count as
 /// delivered lie below this position of the log.
@@ -559,6 +561,7 @@ async fn push_commits_to_master(
             topic,
             queue_id,
             offset,
+            base_offset,
         } = commit;
         // This metadata is a copy of the master's, and the master refuses offsets of unknown topics
         // and groups.
@@ -573,6 +576,7 @@ async fn push_commits_to_master(
             .with_ext("topic", &topic)
             .with_ext("queueId", queue_id.to_string())
             .with_ext("commitOffset", offset.to_string())
+            .with_ext(BASE_OFFSET, base_offset.to_string())
             .with_ext(STATE_LOG_POSITION, &position);
         let response = client.invoke(master, request, CALL_TIMEOUT).await;
         let response = response.map_err(|e| e.to_string())?;

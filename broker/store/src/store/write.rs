@@ -69,6 +69,7 @@ impl MessageStore {
                 self.write_failed(error);
                 return false;
             }
+            debug_assert_eq!(self.written(), written, "one thread writes at a time");
             self.written_timestamp.store(timestamp, Ordering::Release);
             self.written.store(end, Ordering::Release);
         }
@@ -181,6 +182,10 @@ impl MessageStore {
         }
         let mut hidden = false;
         for arrival in &writer.batch {
+            debug_assert!(
+                arrival.phy_offset < confirm,
+                "queues get only confirmed records"
+            );
             hidden |= !arrival.in_queue;
             let (queue, offset) = (&arrival.queue, arrival.queue_offset);
             let unit = recovery::unit(arrival);

@@ -208,6 +208,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub(super) fn send(&mut self, mut m: RaftPeerMessage) {
         let is_ineligible = self.ineligible_since.is_some();
         let hard = &self.raw.store().hard;
+        let is_saved = |vote| hard.term > m.term || (hard.term, hard.vote) == (m.term, vote);
+        match m.kind {
+            RaftPeerMessageType::Vote => debug_assert!(is_saved(self.id)),
+            RaftPeerMessageType::VoteResponse if !m.reject => {
+                debug_assert!(is_saved(m.to));
+            }
+            RaftPeerMessageType::AppendResponse if !m.reject => {
+                debug_assert!(m.index <= self.log().persisted());
+            }
+            _ => {}
+        }
         m.session = hard.session;
         m.to_session = self.sessions.get(&m.to).copied().unwrap_or(0);
         m.unsure = hard.standing != RaftMemberRecoveryState::Recovered;

@@ -69,6 +69,8 @@ pub struct SlaveOffsetCommit {
     pub topic: String,
     pub queue_id: i32,
     pub offset: i64,
+    /// The master's offset that it has replaced, or [`NO_OFFSET`].
+    pub base_offset: i64,
 }
 
 pub struct ConsumerOffsetManager {
@@ -371,7 +373,7 @@ impl ConsumerOffsetManager {
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
                 let offsets = cell.offsets.lock();
-                for queue_id in offsets.own.keys() {
+                for (queue_id, base_offset) in &offsets.own {
                     if let Some(offset) = offsets.committed.get(queue_id)
                         && commits.len() < most
                     {
@@ -380,6 +382,7 @@ impl ConsumerOffsetManager {
                             topic: topic.to_string(),
                             queue_id: *queue_id,
                             offset: *offset,
+                            base_offset: *base_offset,
                         });
                     }
                 }
