@@ -128,7 +128,7 @@ unit_tests() { # also writes the time of each test to a file, slowest first
 
 clusters() {
   local run=(cargo test --workspace --locked --test simulation --)
-  SIMULATION_SEEDS=0..500 "${run[@]}" every_history && SIMULATION_SEEDS=0..24 "${run[@]}" --skip every_history
+  SIMULATION_SEEDS=0..500 "${run[@]}" every_history_of_a_cluster && SIMULATION_SEEDS=0..24 "${run[@]}" --skip every_history
 }
 
 triple=$(uname -m)-unknown-linux-gnu

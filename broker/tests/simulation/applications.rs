@@ -9,14 +9,17 @@ use protocol::message::{BatchMessage, MessageId, push_batch_message};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use runtime::time::unix_ms;
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
-use crate::client::messages;
+use crate::client::{REQUEST_TIMEOUT, messages, remoting_client};
 use crate::session::{Session, bodies};
 use crate::topology::group_name;
 
 /// Longer than any episode.
 const INVISIBLE_MS: &str = "600000";
+const COMMIT: &str = "8";
+const ROLLBACK: &str = "12";
 const TIMER_DELAY_MS: i64 = 2_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -27,21 +30,30 @@ pub(crate) enum Application {
     Reconfigure,
     SendBack,
     RepeatDecisions,
+    AnswerCheck,
     PopInOrder,
     PopLiteTopic,
+    ExpireLiteTopic,
 }
 
 impl Application {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::BatchAndLightQueue,
         Self::Recall,
         Self::RecreateTopic,
         Self::Reconfigure,
         Self::SendBack,
         Self::RepeatDecisions,
+        Self::AnswerCheck,
         Self::PopInOrder,
         Self::PopLiteTopic,
+        Self::ExpireLiteTopic,
     ];
+
+    /// Whether it takes longer than the rest of a history.
+    pub(crate) fn is_slow(self) -> bool {
+        matches!(self, Self::ExpireLiteTopic)
+    }
 
     /// Returns whether it has come as far as its checks.
     pub(crate) async fn run(self, mut session: Session) -> bool {
@@ -53,6 +65,8 @@ impl Application {
             Self::Reconfigure => reconfigure(&mut session).await,
             Self::SendBack => send_back(&mut session).await,
             Self::RepeatDecisions => repeat_decisions(&mut session).await,
+            Self::AnswerCheck => answer_check(&mut session).await,
+            Self::ExpireLiteTopic => expire_lite_topic(&mut session).await,
             Self::PopInOrder => pop_in_order(&mut session).await,
             Self::PopLiteTopic => pop_lite_topic(&mut session).await,
         };
@@ -158,7 +172,9 @@ async fn send_back(session: &mut Session) -> Result<()> {
     for (prefix, level) in levels {
         let sent = session.send(prefix, &[]).await?;
         // An asynchronous master shows a message only when its slave has it.
-        sleep(Duration::from_millis(50)).await;
+        let offset = sent.ext("queueOffset").unwrap().parse()?;
+        let pull = harness::pull_request(&session.name, &session.name, 0, offset, "*", 2_000);
+        session.call(pull).await?;
         let send_back = (session.request(code::CONSUMER_SEND_MSG_BACK))
             .with_ext("offset", phy_offset(&sent))
             .with_ext("delayLevel", level);
@@ -174,8 +190,6 @@ async fn send_back(session: &mut Session) -> Result<()> {
 }
 
 async fn repeat_decisions(session: &mut Session) -> Result<()> {
-    const COMMIT: &str = "8";
-    const ROLLBACK: &str = "12";
     session.update_topic("1", "").await?;
     let mut ends = Vec::new();
     for body in ["committed", "rolled back", "open"] {
@@ -196,6 +210,34 @@ async fn repeat_decisions(session: &mut Session) -> Result<()> {
         (session.invoke(end.with_ext("commitOrRollback", COMMIT))).await?;
     }
     (session.expect_messages(&session.name, &["committed", "open"])).await;
+    Ok(())
+}
+
+/// Another producer of the group is asked about the transaction.
+async fn answer_check(session: &mut Session) -> Result<()> {
+    let (name, topology) = (session.name.clone(), session.clients.topology);
+    session.update_topic("1", "").await?;
+    let half = session.message("checked", &[("TRAN_MSG", "true"), ("PGROUP", &name)]);
+    session.call(half.with_ext("f", "4")).await?;
+
+    session.await_repair().await?;
+    let (producer, (sender, mut checks)) = (remoting_client(topology), mpsc::unbounded_channel());
+    producer.set_handler(move |_, check| sender.send(check).ok().and(None));
+    let heartbeat = json!({"clientID": name, "producerDataSet": [{"groupName": name}]});
+    let heartbeat = RemotingCommand::request(code::HEART_BEAT).json_body(&heartbeat);
+    for request in [heartbeat, session.message("plain", &[])] {
+        (producer.invoke(&session.address, request, REQUEST_TIMEOUT)).await?;
+    }
+    let check = timeout(harness::TIMEOUT, checks.recv()).await?.unwrap();
+    let mut end = (session.request(code::END_TRANSACTION))
+        .with_ext("producerGroup", &name)
+        .with_ext("fromTransactionCheck", "true")
+        .with_ext("commitOrRollback", COMMIT);
+    for field in ["tranStateTableOffset", "commitLogOffset"] {
+        end = end.with_ext(field, check.ext(field).unwrap());
+    }
+    session.call(end).await?;
+    session.expect_messages(&name, &["plain", "checked"]).await;
     Ok(())
 }
 
@@ -228,6 +270,19 @@ async fn pop_lite_topic(session: &mut Session) -> Result<()> {
     let ack = session.request(code::ACK_MESSAGE);
     let ack = ack.with_ext("liteTopic", "a");
     consume_in_order(session, &[("__LITE_TOPIC", "a")], pop, ack).await
+}
+
+async fn expire_lite_topic(session: &mut Session) -> Result<()> {
+    let queue = protocol::lite::queue_name(&session.name, "a");
+    (session.update_topic("1", "+message.type=LITE,+lite.topic.expiration=1")).await?;
+    session.send("old", &[("__LITE_TOPIC", "a")]).await?;
+
+    session.await_repair().await?;
+    sleep(Duration::from_secs(70)).await;
+    session.expect_messages(&queue, &[]).await;
+    session.send("new", &[("__LITE_TOPIC", "a")]).await?;
+    session.expect_messages(&queue, &["new"]).await;
+    Ok(())
 }
 
 /// The first message is acknowledged during the faults, and the second stays on lease.

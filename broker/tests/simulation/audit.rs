@@ -6,7 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 
 use crate::client::{Clients, consumer_group, message_id};
-use crate::ledger::{Ledger, MessageId, QUEUES, Queue, ResourceKind, SendOutcome, TOPIC};
+use crate::ledger::{
+    Ledger, MessageId, ORDERED_TOPIC, QUEUES, Queue, ResourceKind, SendOutcome, TOPIC,
+    message_group,
+};
 use crate::topology::{Mode, group_name};
 
 const PULL_BATCH: i32 = 1_024;
@@ -17,6 +20,8 @@ struct ReplicaContent {
     queues: BTreeMap<Queue, Vec<MessageId>>,
     offset: Option<i64>,
     resources: BTreeSet<(ResourceKind, String)>,
+    /// The number of messages of each topic among the resources.
+    topic_sizes: BTreeMap<String, usize>,
 }
 
 /// The master's address, if all members are in sync and every name server lists them.
@@ -92,7 +97,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
                     queue.len() as i64,
                     "a queue has a gap"
                 );
-                queue.push(message_id(message));
+                queue.push(message_id(&message.body));
             }
             if messages.is_empty() || queue.len() as i64 >= header.max_offset {
                 break;
@@ -116,9 +121,21 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
     let groups = admin.subscription_groups(address).await?;
     let users = admin.users(address, "").await?;
     let groups = groups.subscription_group_table.into_keys();
+    let request = harness::request(protocol::request_code::GET_ALL_MESSAGE_REQUEST_MODE, &[]);
+    let modes = harness::json_body(&admin.call(address, request).await?);
+    let modes = modes["messageRequestModeMap"][TOPIC].as_object();
+    let popping = modes
+        .into_iter()
+        .flatten()
+        .filter(|(_, row)| row["mode"] == "POP");
+    for topic in topics.keys().filter(|name| name.starts_with("name-")) {
+        let (messages, _) = admin.pull(address, topic, 0, 0, PULL_BATCH).await?;
+        content.topic_sizes.insert(topic.clone(), messages.len());
+    }
     content.resources = (topics.into_keys().map(|name| (ResourceKind::Topic, name)))
         .chain(groups.map(|name| (ResourceKind::ConsumerGroup, name)))
-        .chain(offsets.map(|name| (ResourceKind::ClonedOffset, name)))
+        .chain(offsets.map(|name| (ResourceKind::ConsumerOffset, name)))
+        .chain(popping.map(|(name, _)| (ResourceKind::RequestMode, name.clone())))
         .chain(users.into_iter().map(|u| (ResourceKind::User, u.username)))
         .filter(|(_, name)| name.starts_with("name-"))
         .collect();
@@ -149,6 +166,8 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
                 difference.is_empty(),
                 "only some members have {difference:?}"
             );
+            let sizes = [&other.topic_sizes, &last.topic_sizes];
+            ensure!(sizes[0] == sizes[1], "topics differ in size: {sizes:?}");
         }
         contents.push(last);
     }
@@ -161,12 +180,16 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
 }
 
 fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
-    let mut places = BTreeMap::new();
+    let (mut places, mut owners) = (BTreeMap::new(), BTreeMap::new());
     for (group, content) in (0..).zip(contents) {
-        for ids in content.queues.values() {
+        for (&(topic, queue_id), ids) in &content.queues {
             for (offset, &id) in ids.iter().enumerate() {
                 let before = places.insert(id, (group, offset));
                 assert_eq!(before, None, "a message is stored twice: {id}");
+                if topic == ORDERED_TOPIC {
+                    let owner = owners.entry(message_group(id)).or_insert((group, queue_id));
+                    assert_eq!(*owner, (group, queue_id), "a message group has moved: {id}");
+                }
             }
         }
     }
@@ -214,11 +237,11 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
 }
 
 fn check_group(ledger: &mut Ledger, group: u8, content: ReplicaContent) {
-    let may_lose_unflushed = ledger.expectations.may_lose_unflushed;
+    let may_lose_unacknowledged = ledger.expectations.may_lose_unacknowledged;
     let known = ledger.group(group);
     for ((queue, offset), id) in std::mem::take(&mut known.delivered) {
         assert!(
-            content.queues[&queue].get(offset) == Some(&id) || may_lose_unflushed,
+            content.queues[&queue].get(offset) == Some(&id) || may_lose_unacknowledged,
             "a message that a consumer has seen is lost: {id}"
         );
     }

@@ -5,41 +5,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin::{AdminClient, MessageExt};
-use bytes::Bytes;
-use grpc::message::{Message, Resource, SendMessageRequest, SendMessageResponse, SystemProperties};
 use harness::{pull_request, request, send_request};
-use http_body_util::{BodyExt as _, Full};
-use hyper_util::rt::TokioIo;
-use prost::Message as _;
 use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::signature::Credentials;
 use remoting::{ClientConfig, InvokeError, RemotingClient};
-use runtime::net::TcpStream;
 use runtime::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::ledger::{Ledger, MessageId, Queue, ResourceKind, SendOutcome, TOPIC, now_ms};
-use crate::topology::{
-    GRPC_PORT, NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, group_name,
-};
+use crate::topology::{NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, group_name};
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-const SEND_ATTEMPTS: usize = 3;
+pub(crate) const SEND_ATTEMPTS: usize = 3;
 const ROUTE_LIFETIME_MS: u64 = 30_000;
 const LOCK_LIFETIME_MS: u64 = 60_000;
-const POLL_MS: u64 = 1_000;
-const INVISIBLE_MS: &str = "10000";
-/// With the HMAC-SHA1 of this date and [`PASSWORD`].
-const GRPC_DATE: &str = "20261223T120000Z";
-const GRPC_SIGNATURE: &str = "63706562701C078B8FB0404526A5E5AD2900167C";
+/// Enough for a history to fill some files of the log, and so to need snapshots of the state.
+const MAX_PADDING: usize = 2_000;
+pub(crate) const POLL_MS: u64 = 1_000;
+pub(crate) const INVISIBLE_MS: u64 = 10_000;
 
 /// Each broker group has a consumer group of its own, so that a misdirected commit shows.
 pub(crate) fn consumer_group(group: u8) -> String {
     format!("consumers-of-{group}")
 }
 
-pub(crate) fn message_id(message: &MessageExt) -> MessageId {
-    str::from_utf8(&message.body).unwrap().parse().unwrap()
+pub(crate) fn message_id(body: &[u8]) -> MessageId {
+    let body = str::from_utf8(body).unwrap();
+    body.split(' ').next().unwrap().parse().unwrap()
 }
 
 pub(crate) fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
@@ -47,13 +39,16 @@ pub(crate) fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
     records.map(|record| (&record.unwrap()).into()).collect()
 }
 
-#[derive(Clone)]
-struct TaskExecutor;
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for TaskExecutor {
-    fn execute(&self, task: F) {
-        runtime::task::spawn(task);
-    }
+pub(crate) fn remoting_client(topology: Topology) -> RemotingClient {
+    let credentials = Credentials {
+        access_key: USER.to_owned(),
+        secret_key: PASSWORD.to_owned(),
+        security_token: None,
+    };
+    RemotingClient::new(ClientConfig {
+        credentials: topology.authenticates.then(|| Arc::new(credentials)),
+        ..ClientConfig::default()
+    })
 }
 
 /// The address of a broker, which a client may have kept since it was the master's.
@@ -65,7 +60,7 @@ pub(crate) struct Target {
 
 pub(crate) struct Clients {
     pub(crate) topology: Topology,
-    pub(crate) ledger: Mutex<Ledger>,
+    pub(crate) ledger: Arc<Mutex<Ledger>>,
     pub(crate) admin: AdminClient,
     producer: RemotingClient,
     /// A quota delays all requests of a connection.
@@ -76,21 +71,12 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(topology: Topology) -> Self {
-        let credentials = Credentials {
-            access_key: USER.to_owned(),
-            secret_key: PASSWORD.to_owned(),
-            security_token: None,
-        };
-        let config = ClientConfig {
-            credentials: topology.authenticates.then(|| Arc::new(credentials)),
-            ..ClientConfig::default()
-        };
-        let client = || RemotingClient::new(config.clone());
+    pub(crate) fn new(topology: Topology, ledger: Arc<Mutex<Ledger>>) -> Self {
+        let client = || remoting_client(topology);
         let admin = AdminClient::new(client(), topology.name_server_list(NAME_SERVER_PORT));
         Self {
             topology,
-            ledger: Mutex::default(),
+            ledger,
             admin: admin.with_timeout(REQUEST_TIMEOUT),
             producer: client(),
             throttled_producer: client(),
@@ -117,7 +103,11 @@ impl Clients {
         }
     }
 
-    fn outcome(&self, response: &Result<RemotingCommand, InvokeError>) -> SendOutcome {
+    fn outcome(
+        &self,
+        id: MessageId,
+        response: &Result<RemotingCommand, InvokeError>,
+    ) -> SendOutcome {
         let response = match response {
             Ok(response) => response,
             Err(error) => return SendOutcome::Unknown(error.to_string()),
@@ -130,9 +120,11 @@ impl Clients {
         ]
         .contains(&response.code)
             && self.topology.mode.elects_master()
-            && !self.ledger.lock().expectations.may_lose_unflushed;
+            && !self.ledger.lock().expectations.may_lose_unacknowledged;
         let reason = || format!("{} {:?}", response.code, response.remark);
         if response.is_success() || is_stored {
+            let stored = protocol::message::MessageId::parse(response.ext("msgId").unwrap());
+            (self.ledger.lock().store_hosts).push((id, stored.unwrap().host.ip()));
             SendOutcome::Acknowledged(response.ext("queueOffset").map(|n| n.parse().unwrap()))
         } else if response.code == response_code::SERVICE_NOT_AVAILABLE {
             SendOutcome::Refused(reason())
@@ -143,7 +135,8 @@ impl Clients {
 
     fn message(id: MessageId, (topic, queue_id): Queue, properties: &str) -> RemotingCommand {
         let properties = format!("UNIQ_KEY\u{1}{id:032X}\u{2}{properties}");
-        send_request(topic, queue_id, 2, &properties, id.to_string().as_bytes())
+        let body = format!("{id} {}", "x".repeat(fastrand::usize(..MAX_PADDING)));
+        send_request(topic, queue_id, 2, &properties, body.as_bytes())
             .with_ext("g", runtime::time::unix_ms().to_string())
     }
 
@@ -162,7 +155,7 @@ impl Clients {
         let connection = connection.await.ok()?.ok()?;
         let id = (self.ledger.lock()).begin_send(Some(target.group), queue, Some(connection.id()));
         let response = connection.invoke(Self::message(id, queue, ""), REQUEST_TIMEOUT);
-        let outcome = self.outcome(&response.await);
+        let outcome = self.outcome(id, &response.await);
         self.ledger
             .lock()
             .end_send(id, &target.address, outcome.clone());
@@ -219,7 +212,7 @@ impl Clients {
             let id = self.ledger.lock().begin_send(None, (TOPIC, 0), None);
             let left = REQUEST_TIMEOUT.saturating_sub(started.elapsed());
             let response = (self.producer).invoke(address, Self::message(id, (TOPIC, 0), ""), left);
-            let outcome = self.outcome(&response.await);
+            let outcome = self.outcome(id, &response.await);
             let is_done = matches!(outcome, SendOutcome::Acknowledged(_));
             self.ledger.lock().end_send(id, address, outcome);
             if is_done || started.elapsed() >= REQUEST_TIMEOUT {
@@ -240,7 +233,7 @@ impl Clients {
             .with_ext("f", if is_half { "4" } else { "0" });
         let response = (self.producer).invoke(&target.address, message, REQUEST_TIMEOUT);
         let response = response.await;
-        let outcome = match self.outcome(&response) {
+        let outcome = match self.outcome(id, &response) {
             SendOutcome::Acknowledged(_) => SendOutcome::Acknowledged(None),
             other => other,
         };
@@ -273,55 +266,6 @@ impl Clients {
         self.ledger.lock().sends[id].outcome = outcome;
     }
 
-    pub(crate) async fn send_over_grpc(&self, target: &Target) {
-        let id = (self.ledger.lock()).begin_send(Some(target.group), (TOPIC, 0), None);
-        let outcome = match timeout(REQUEST_TIMEOUT, self.grpc_send(target, id)).await {
-            Ok(Ok(response)) if response.status.as_ref().unwrap().code == grpc::code::OK => {
-                SendOutcome::Acknowledged(None)
-            }
-            failure => SendOutcome::Unknown(format!("{failure:?}")),
-        };
-        self.ledger.lock().end_send(id, &target.address, outcome);
-    }
-
-    async fn grpc_send(
-        &self,
-        target: &Target,
-        id: MessageId,
-    ) -> Result<SendMessageResponse, Box<dyn std::error::Error>> {
-        let mut address: std::net::SocketAddr = target.address.parse()?;
-        address.set_port(GRPC_PORT);
-        let stream = TokioIo::new(TcpStream::connect(address).await?);
-        let handshake = hyper::client::conn::http2::handshake(TaskExecutor, stream);
-        let (mut sender, connection) = handshake.await?;
-        runtime::task::spawn(connection);
-        let messages = vec![Message {
-            topic: Some(Resource::named(TOPIC)),
-            system_properties: Some(SystemProperties {
-                message_id: format!("01{id:032X}"),
-                ..SystemProperties::default()
-            }),
-            body: id.to_string().into(),
-            ..Message::default()
-        }];
-        let body = SendMessageRequest { messages }.encode_to_vec();
-        let prefix = [&[0][..], &(body.len() as u32).to_be_bytes()].concat();
-        let uri = format!("http://{address}/apache.rocketmq.v2.MessagingService/SendMessage");
-        let authorization = format!(
-            "MQv2-HMAC-SHA1 Credential={USER}, SignedHeaders=x-mq-date-time, Signature={GRPC_SIGNATURE}"
-        );
-        let request = hyper::Request::post(uri)
-            .header("content-type", "application/grpc")
-            .header("x-mq-client-id", "producer")
-            .header("x-mq-date-time", GRPC_DATE)
-            .header("authorization", authorization)
-            .body(Full::new(Bytes::from([&prefix[..], &body].concat())))?;
-        let response = sender.send_request(request).await?;
-        let frame = response.collect().await?.to_bytes();
-        let message = frame.get(prefix.len()..).ok_or("no message")?;
-        Ok(SendMessageResponse::decode(message)?)
-    }
-
     /// Waits for the messages behind the last one that any consumer has seen.
     pub(crate) async fn pull(&self, target: &Target, queue: Queue) {
         let offset = {
@@ -331,8 +275,23 @@ impl Clients {
             last.map_or(0, |((_, offset), _)| offset + 1)
         };
         let pull = pull_request("readers", queue.0, queue.1, offset as i64, "*", POLL_MS);
-        for message in self.call(target, pull).await.iter().flat_map(messages) {
-            let (offset, id) = (message.queue_offset as usize, message_id(&message));
+        let Ok(Some(response)) = self.try_invoke(&target.address, pull).await else {
+            return;
+        };
+        let pulled = messages(&response);
+        if let Some(next) = response.ext("nextBeginOffset") {
+            let (next, expected): (usize, _) = (next.parse().unwrap(), offset + pulled.len());
+            let ledger = self.ledger.lock();
+            let may_go_back =
+                ledger.expectations.may_lose_unacknowledged || ledger.has_unaware_master();
+            assert!(
+                next == expected || next < expected && may_go_back,
+                "a consumer is moved from {expected} to {next}: code {} at {target:?}",
+                response.code
+            );
+        }
+        for message in pulled {
+            let (offset, id) = (message.queue_offset as usize, message_id(&message.body));
             self.ledger.lock().deliver(target.group, queue, offset, id);
         }
     }
@@ -346,7 +305,7 @@ impl Clients {
         ];
         let pop = request(code::POP_MESSAGE, &queue)
             .with_ext("maxMsgNums", "1")
-            .with_ext("invisibleTime", INVISIBLE_MS)
+            .with_ext("invisibleTime", INVISIBLE_MS.to_string())
             .with_ext("pollTime", POLL_MS.to_string())
             .with_ext("bornTime", runtime::time::unix_ms().to_string())
             .with_ext("initMode", "0");
@@ -355,15 +314,8 @@ impl Clients {
             return;
         };
         for message in messages(&popped) {
-            let (id, offset) = (message_id(&message), message.queue_offset);
-            {
-                let mut ledger = self.ledger.lock();
-                let consumed_at_ms = ledger.group(target.group).consumed.get(&id).copied();
-                assert!(
-                    consumed_at_ms.is_none_or(|at| at >= asked_at_ms),
-                    "a message has come again after its acknowledgement: {id}"
-                );
-            }
+            let (id, offset) = (message_id(&message.body), message.queue_offset);
+            (self.ledger.lock()).check_redelivery(target.group, id, asked_at_ms);
             if message.reconsume_times > 0 {
                 continue;
             }
@@ -371,10 +323,8 @@ impl Clients {
             let handle = format!("{offset} {time} {INVISIBLE_MS} 0 0 {name} 0 {offset}");
             let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", offset.to_string());
             let response = self.call(target, ack.with_ext("extraInfo", handle)).await;
-            let mut ledger = self.ledger.lock();
-            if response.is_some() && !ledger.expectations.may_lose_state {
-                tracing::info!("message {id} is consumed");
-                ledger.group(target.group).consumed.insert(id, now_ms());
+            if response.is_some() {
+                self.ledger.lock().consume(target.group, id);
             }
         }
     }
@@ -385,6 +335,24 @@ impl Clients {
         let (address, group) = (&target.address, consumer_group(target.group));
         let commit = (self.admin).update_consumer_offset(address, &group, TOPIC, 0, offset);
         let _ = commit.await;
+    }
+
+    /// Commits the first offset of a new consumer group, and reads it back.
+    pub(crate) async fn commit_first_offset(&self, target: &Target, group: String) {
+        let (address, offset) = (&target.address, self.audited_end(target.group));
+        let commit = (self.admin).update_consumer_offset(address, &group, TOPIC, 0, offset);
+        if !self.ledger.lock().expectations.keeps_commits
+            || !self.create_group(address, &group).await
+            || commit.await.is_err()
+        {
+            return;
+        }
+        tracing::info!("{group} has committed at {address}");
+        if let Ok(stored) = self.admin.consumer_offset(address, &group, TOPIC, 0).await {
+            assert_eq!(stored, Some(offset), "{group} does not read its own commit");
+        }
+        let resource = (ResourceKind::ConsumerOffset, group);
+        (self.ledger.lock().group(target.group).resources).insert(resource, true);
     }
 
     fn audited_end(&self, group: u8) -> i64 {
@@ -409,7 +377,7 @@ impl Clients {
             && let Ok(end) = self.admin.max_offset(address, TOPIC, 0).await
         {
             assert!(
-                end >= audited || self.ledger.lock().expectations.may_lose_unflushed,
+                end >= audited || self.ledger.lock().expectations.may_lose_unacknowledged,
                 "the end of a queue has gone back: {end} instead of {audited} at {address}"
             );
         }
@@ -467,26 +435,41 @@ impl Clients {
         self.admin.call(address, create).await.is_ok()
     }
 
-    /// Deletes a resource of this kind, or creates one with this name if there is none.
+    /// Deletes a resource of this kind, or creates one with this name.
     pub(crate) async fn administer(&self, target: &Target, kind: ResourceKind, name: String) {
         let existing = {
             let mut ledger = self.ledger.lock();
             let resources = &mut ledger.group(target.group).resources;
-            (resources.extract_if(.., |key, exists| key.0 == kind && *exists)).next()
+            (resources.extract_if(.., |key, exists| {
+                key.0 == kind && *exists && fastrand::bool()
+            }))
+            .next()
         };
         let (name, creates) = existing.map_or((name, true), |((_, name), _)| (name, false));
         let (admin, address) = (&self.admin, &target.address);
         let has_succeeded = match (kind, creates) {
-            (ResourceKind::Topic, true) => self.create_topic(address, &name, "").await,
+            (ResourceKind::Topic, true) => {
+                self.create_topic(address, &name, "").await && {
+                    let send = send_request(&name, 0, 2, "", b"first");
+                    admin.call(address, send).await.is_ok()
+                }
+            }
+            (ResourceKind::RequestMode, _) => {
+                let mode = if creates { "POP" } else { "PULL" };
+                let body = serde_json::json!({"topic": TOPIC, "consumerGroup": name, "mode": mode});
+                let set = RemotingCommand::request(code::SET_MESSAGE_REQUEST_MODE);
+                self.create_group(address, &name).await
+                    && admin.call(address, set.json_body(&body)).await.is_ok()
+            }
             (ResourceKind::Topic, false) => {
                 admin.delete_topic_in_broker(address, &name).await.is_ok()
             }
             (ResourceKind::ConsumerGroup, true) => self.create_group(address, &name).await,
-            (ResourceKind::ConsumerGroup | ResourceKind::ClonedOffset, false) => {
+            (ResourceKind::ConsumerGroup | ResourceKind::ConsumerOffset, false) => {
                 let deleted = admin.delete_subscription_group(address, &name, true);
                 deleted.await.is_ok()
             }
-            (ResourceKind::ClonedOffset, true) => {
+            (ResourceKind::ConsumerOffset, true) => {
                 let source = consumer_group(target.group);
                 let clone = admin.clone_group_offset(address, &source, &name, Some(TOPIC), true);
                 clone.await.is_ok()

@@ -3,35 +3,56 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use backup::{BackupRepository, BackupSourceStore};
 use broker::Broker;
 use futures::FutureExt as _;
 use harness::{Volume, simulation};
 use namesrv::NameServer;
 use runtime::simulation::{Host, Process};
-use store::SystemClock;
+use runtime::sync::Mutex;
+use store::{Clock, SystemClock};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::topology::{BROKER_PORT, NAME_SERVER_PORT, ServerId, Topology};
+use crate::ledger::Ledger;
+use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 
 /// A message between two hosts takes about one step.
 pub(crate) const TICK_MS: u64 = 10;
 pub(crate) const SYNC_LATENCY_MS: u64 = 2;
 const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
 
+#[derive(Default)]
+pub(crate) struct SkewedClock(AtomicI64);
+
+impl SkewedClock {
+    pub(crate) fn set_skew_ms(&self, skew: i64) {
+        self.0.store(skew, Ordering::Relaxed);
+    }
+}
+
+impl Clock for SkewedClock {
+    fn now_ms(&self) -> i64 {
+        SystemClock.now_ms() + self.0.load(Ordering::Relaxed)
+    }
+}
+
 pub(crate) struct Server {
     pub(crate) ip: IpAddr,
     pub(crate) volume: Volume,
+    pub(crate) clock: Arc<SkewedClock>,
     pub(crate) running: Option<RunningServer>,
     has_power: bool,
 }
 
 pub(crate) struct RunningServer {
-    pub(crate) process: Process,
+    process: Process,
     pub(crate) sigterm: CancellationToken,
+    paused_at_ms: Option<u64>,
     broker: Arc<OnceLock<Arc<Broker>>>,
     main: JoinHandle<()>,
 }
@@ -51,6 +72,7 @@ pub(crate) struct Cluster {
     pub(crate) topology: Topology,
     pub(crate) clients: Process,
     pub(crate) servers: BTreeMap<ServerId, Server>,
+    pub(crate) ledger: Arc<Mutex<Ledger>>,
     sim: turmoil::Sim<'static>,
     hosts: BTreeMap<IpAddr, Host>,
     link_faults: BTreeSet<(IpAddr, IpAddr, LinkFault)>,
@@ -69,6 +91,7 @@ impl Cluster {
             let server = Server {
                 ip,
                 volume: Volume::new(format!("./{ip}").into()),
+                clock: Arc::default(),
                 running: None,
                 has_power: true,
             };
@@ -78,6 +101,7 @@ impl Cluster {
             topology,
             servers: servers.collect(),
             clients: hosts[&CLIENT_IP].start_process(),
+            ledger: Arc::default(),
             sim,
             hosts,
             link_faults: BTreeSet::new(),
@@ -107,6 +131,9 @@ impl Cluster {
                 ended.process.kill();
             }
         }
+        let masters = (0..self.topology.groups).filter_map(|group| self.master(group));
+        let masters = masters.map(|(_, id)| self.servers[&id].ip);
+        self.ledger.lock().check_fencing(masters, self.now_ms());
     }
 
     /// Runs the cluster until this task of a client has ended.
@@ -138,7 +165,7 @@ impl Cluster {
         format!("{}:{port}", self.servers[&id].ip)
     }
 
-    /// A member that takes itself for the master, and its term. Only for aiming faults.
+    /// The member with the highest term of those that take themselves for the master.
     pub(crate) fn master(&self, group: u8) -> Option<(u64, ServerId)> {
         let claim = |id| {
             let node = &self.running(id)?.broker.get()?.state.node;
@@ -146,6 +173,14 @@ impl Cluster {
         };
         let members = self.topology.members(group);
         members.into_iter().filter_map(claim).max()
+    }
+
+    /// What `/readyz` of a running broker says.
+    pub(crate) fn readiness(&mut self, id: ServerId) -> Option<Result<(), String>> {
+        let server = self.running(id)?;
+        let broker = Arc::clone(server.broker.get()?);
+        let task = server.process.spawn(async move { broker.ready() });
+        self.block_on(task).ok()
     }
 
     /// Starts the server unless it runs.
@@ -162,7 +197,7 @@ impl Cluster {
         server.volume.set_sync_latency_ms(SYNC_LATENCY_MS);
         let (sigterm, broker) = (CancellationToken::new(), Arc::<OnceLock<_>>::default());
         let (signal, started) = (sigterm.clone(), Arc::clone(&broker));
-        let disk = Arc::clone(&server.volume.disk);
+        let (clock, disk) = (Arc::clone(&server.clock), Arc::clone(&server.volume.disk));
         let is_full = server.volume.used_percent() == 100;
         let process = self.hosts[&ip].start_process();
         let main = process.spawn(async move {
@@ -175,7 +210,7 @@ impl Cluster {
                 return server.shutdown().await;
             }
             let settings = topology.broker_settings(id, ip, &root);
-            let broker = match Broker::start_on_disk(settings, Arc::new(SystemClock), disk).await {
+            let broker = match Broker::start_on_disk(settings, clock, disk).await {
                 Err(error) if is_full => return tracing::warn!(%error, "cannot start"),
                 broker => started.get_or_init(|| broker.unwrap()),
             };
@@ -185,11 +220,33 @@ impl Cluster {
         server.running = Some(RunningServer {
             process,
             sigterm,
+            paused_at_ms: None,
             broker,
             main,
         });
         server.has_power = true;
         self.update_links();
+    }
+
+    pub(crate) fn pause(&mut self, id: ServerId) {
+        let now_ms = self.now_ms();
+        if let Some(server) = &mut self.server(id).running {
+            server.paused_at_ms.get_or_insert(now_ms);
+            server.process.pause();
+        }
+    }
+
+    /// Starts or resumes the server.
+    pub(crate) fn recover(&mut self, id: ServerId) {
+        self.start(id);
+        let server = self.server(id).running.as_mut().unwrap();
+        server.process.resume();
+        if let Some(paused_at_ms) = server.paused_at_ms.take()
+            && let Some((_, master)) = id.group().and_then(|group| self.master(group))
+            && master != id
+        {
+            (self.ledger.lock()).expire_sends(&self.address(id), paused_at_ms);
+        }
     }
 
     pub(crate) fn kill(&mut self, id: ServerId) {
@@ -207,6 +264,35 @@ impl Cluster {
             server.volume.cut_power(seed);
         }
         self.update_links();
+    }
+
+    /// Backs up a broker that has ended, and restores it to an empty volume.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the simulation stands still meanwhile"
+    )]
+    pub(crate) fn restore_backup(&mut self, id: ServerId) {
+        let member = (self.topology.mode == Mode::DLedger).then(|| format!("n{}", id.ordinal()));
+        let now_ms = self.sim.since_epoch().as_millis() as i64;
+        let volume = &mut self.server(id).volume;
+        let mut restore = async || {
+            let directory = tempfile::tempdir()?;
+            let repository = BackupRepository::create(directory.path().to_str().unwrap())?;
+            let mut source = BackupSourceStore::new(volume.root.clone(), None);
+            source.back_up(&repository, now_ms).await?;
+            volume.clear();
+            backup::restore(&repository, &volume.root, None, member.as_deref()).await?;
+            anyhow::Ok(())
+        };
+        // Its own thread keeps it from drawing the history's random numbers.
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build();
+                runtime.unwrap().block_on(restore()).unwrap();
+            });
+        });
     }
 
     /// Adds a machine, and returns its address.

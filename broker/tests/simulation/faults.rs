@@ -22,12 +22,16 @@ pub(crate) enum Fault {
     TakeSnapshot(ServerId),
     /// It is killed, and gets the volume of that snapshot.
     RestoreSnapshot(ServerId),
+    /// Of a broker that has ended.
+    RestoreBackup(ServerId),
     /// Both are killed, and each gets the other's address.
     SwapAddresses(ServerId, ServerId),
     /// With the percentage in use.
     FillDisk(ServerId, u64),
     /// With the time of a sync in ms.
     SlowDisk(ServerId, u64),
+    /// Sets the wall clock of a broker ahead by this many ms.
+    SkewClock(ServerId, i64),
     /// On all links from the first servers to the second ones.
     Links(Vec<ServerId>, Vec<ServerId>, LinkFault),
     /// Starts or resumes the server.
@@ -62,7 +66,9 @@ impl Episode {
             | EmptyVolume(id)
             | ReplaceMachine(id)
             | RestoreSnapshot(id)
+            | RestoreBackup(id)
             | FillDisk(id, _)
+            | SkewClock(id, _)
             | SlowDisk(id, _) => vec![id],
             SwapAddresses(first, second) => vec![first, second],
             Links(ref from, ..) => from.clone(),
@@ -96,6 +102,15 @@ impl Episode {
         }
     }
 
+    /// Whether, at its end, the servers that run are healthy and reach each other.
+    pub(crate) fn leaves_only_kills(&self) -> bool {
+        use Fault::{FillDisk, Links, Pause, RepairLinks, SlowDisk, Stop};
+        let mut since_repair = self.0.iter().rev().take_while(|f| **f != RepairLinks);
+        !since_repair.any(|f| matches!(f, Links(..)))
+            && !(self.faults())
+                .any(|f| matches!(f, Pause(_) | Stop(_) | FillDisk(..) | SlowDisk(..)))
+    }
+
     pub(crate) fn is_single_kill(&self) -> bool {
         matches!(Vec::from_iter(self.faults())[..], [Fault::Kill(_)])
     }
@@ -107,6 +122,8 @@ impl Episode {
         topology.tolerates_one_failure()
             && self.hits_one_node()
             && !self.has_gray_failure()
+            && !(topology.mode == Mode::FailoverRequired && self.may_cut_off_all_slaves())
+            && !self.may_hide_fault_from_name_server()
             && (topology.mode.requires_two_copies() || hits.count() <= 1)
     }
 
@@ -114,6 +131,23 @@ impl Episode {
     fn has_gray_failure(&self) -> bool {
         use Fault::{Links, SlowDisk};
         (self.faults()).any(|f| matches!(f, SlowDisk(..) | Links(.., LinkFault::LatencyMs(_))))
+    }
+
+    /// A name server that is cut off from the brokers alone keeps its routes, and stays the leader
+    /// of the controller: see `docs/limitations.md`.
+    fn may_hide_fault_from_name_server(&self) -> bool {
+        let is_broker = |id: &ServerId| id.group().is_some();
+        self.faults().count() > 1
+            && self.faults().any(|fault| {
+                matches!(fault, Fault::Links(from, to, _) if !from.iter().all(is_broker) && to.iter().all(is_broker))
+            })
+    }
+
+    /// Such a master stays, because it reaches the controller.
+    fn may_cut_off_all_slaves(&self) -> bool {
+        self.faults().any(|fault| {
+            matches!(fault, Fault::Links(_, to, _) if to.len() > 1 && to.iter().all(|id| id.group().is_some()))
+        })
     }
 
     /// Whether the controller may replace a master that has not resigned.
@@ -138,6 +172,25 @@ impl Episode {
 
     pub(crate) fn swaps_addresses(&self) -> bool {
         self.faults().any(|f| matches!(f, Fault::SwapAddresses(..)))
+    }
+
+    pub(crate) fn skews_clock(&self) -> bool {
+        self.faults().any(|f| matches!(f, Fault::SkewClock(..)))
+    }
+
+    pub(crate) fn destroys_running_fixed_master(&self) -> bool {
+        use Fault::{EmptyVolume, PowerCut, ReplaceMachine, Stop};
+        let mut faults = self.faults().take_while(|fault| !matches!(fault, Stop(_)));
+        faults.any(|fault| {
+            matches!(fault, EmptyVolume(id) | PowerCut(id) | ReplaceMachine(id) if matches!(id, ServerId::Broker(_, 0)))
+        })
+    }
+
+    pub(crate) fn cuts_only_name_servers_off(&self) -> bool {
+        matches!(
+            Vec::from_iter(self.faults())[..],
+            [Fault::Links(from, to, _)] if from.len() == 1 && to.iter().all(|id| id.group().is_none())
+        ) && !self.has_gray_failure()
     }
 
     pub(crate) fn cuts_power(&self) -> bool {
@@ -236,10 +289,12 @@ impl EpisodeGenerator<'_> {
     fn destructive(&mut self) -> Fault {
         let server = match self.topology.mode {
             Mode::Unreplicated => self.name_server(),
-            // With fixed roles, consumers see what only the master has.
-            Mode::FixedAsync | Mode::FixedSync => self.slave(),
             _ => self.server(),
         };
+        self.destroy(server)
+    }
+
+    fn destroy(&mut self, server: ServerId) -> Fault {
         let may_move = server.group().is_some() && self.topology.mode != Mode::DLedger;
         match self.rng.u8(..3) {
             0 => Fault::PowerCut(server),
@@ -300,6 +355,71 @@ impl EpisodeGenerator<'_> {
         .concat()
     }
 
+    /// The member with the only complete log returns last. The others have lost data or
+    /// have fallen behind.
+    fn election_among_incomplete_logs(&mut self) -> Vec<Fault> {
+        let (mut slaves, mut faults) = (self.members(), Vec::new());
+        slaves.retain(|id| *id != self.master);
+        self.rng.shuffle(&mut slaves);
+        if self.rng.usize(..3) < slaves.len() {
+            let lagging = Vec::from_iter(slaves.pop());
+            faults.push(Fault::Links(
+                lagging.clone(),
+                vec![self.master],
+                LinkFault::Stall,
+            ));
+            faults.push(Fault::WaitMs(self.rng.u64(200..4_000)));
+            // What the link has held back must not arrive.
+            faults.extend(lagging.into_iter().map(Fault::Kill));
+        }
+        let mut in_sync = [slaves, vec![self.master]].concat();
+        if faults.is_empty() && in_sync.len() == 2 {
+            self.rng.shuffle(&mut in_sync);
+        }
+        let complete = in_sync.pop().unwrap();
+        for id in in_sync {
+            let choices = [self.destroy(id), Fault::PowerCut(id)];
+            faults.extend(self.rng.choice(choices));
+        }
+        faults.extend([Fault::Kill(complete), Fault::RepairLinks]);
+        let others = self.members().into_iter().filter(|id| *id != complete);
+        faults.extend(others.map(Fault::Recover).chain([Fault::WaitMs(3_500)]));
+        faults
+    }
+
+    /// The master loses its data while its slaves are slow or cut off.
+    fn loss_of_master_that_is_ahead(&mut self) -> Vec<Fault> {
+        let mut slaves = self.members();
+        slaves.retain(|id| *id != self.master);
+        let fault = self.pick(&[LinkFault::Reject, LinkFault::LatencyMs(300)]);
+        let mut faults = vec![
+            Fault::Links(slaves.clone(), vec![self.master], fault),
+            Fault::WaitMs(self.rng.u64(700..1_500)),
+        ];
+        faults.extend(slaves.iter().copied().map(Fault::Kill));
+        faults.push(self.destroy(self.master));
+        if !self.topology.mode.elects_master() {
+            // An empty master must find its slave registered: see `docs/limitations.md`.
+            faults.extend([Fault::Recover(slaves[0]), Fault::WaitMs(500)]);
+        }
+        faults
+    }
+
+    /// All members lose power, perhaps while their disks are behind.
+    fn blackout(&mut self) -> Vec<Fault> {
+        let (members, mut faults) = (self.members(), Vec::new());
+        if self.rng.u8(..4) > 0 {
+            faults.extend(
+                members
+                    .iter()
+                    .map(|id| Fault::SlowDisk(*id, self.rng.u64(100..600))),
+            );
+            faults.push(Fault::WaitMs(self.rng.u64(200..800)));
+        }
+        faults.extend(members.iter().copied().map(Fault::PowerCut));
+        [faults, self.recover(members)].concat()
+    }
+
     /// An episode that changes an elected master.
     pub(crate) fn change_of_master(&mut self) -> Episode {
         let node = [self.master, self.name_server()];
@@ -312,7 +432,7 @@ impl EpisodeGenerator<'_> {
 
     pub(crate) fn any(&mut self) -> Episode {
         let (topology, node) = (self.topology, [self.broker(), self.name_server()]);
-        let mut faults = match self.rng.u8(..21) {
+        let mut faults = match self.rng.u8(..33) {
             0 => vec![self.transient()],
             1 | 2 => vec![self.destructive()],
             3 => node.map(self.pick(&[Fault::Kill, Fault::Pause])).to_vec(),
@@ -320,8 +440,8 @@ impl EpisodeGenerator<'_> {
             5 => vec![self.links(vec![self.master])],
             6..=8 => vec![self.transient(), self.wait(), self.planned_change()],
             9 if topology.mode.elects_master() => {
-                let (successor, to) = (self.slave(), vec![self.server()]);
-                let to = Vec::from_iter(to.into_iter().filter(|id| *id != successor));
+                let (successor, name_server) = (self.slave(), self.name_server());
+                let to = vec![self.pick(&[self.master, name_server])];
                 let late = Fault::Links(vec![successor], to, LinkFault::Stall);
                 vec![late, Fault::WaitMs(200), Fault::Promote(successor)]
             }
@@ -331,10 +451,7 @@ impl EpisodeGenerator<'_> {
                 faults.push(Fault::SwapAddresses(self.master, other));
                 [faults, self.recover([self.members(), vec![other]].concat())].concat()
             }
-            12 | 13 if topology.sync_flush_timeout_ms.is_some() => {
-                let cuts = Vec::from_iter(self.members().into_iter().map(Fault::PowerCut));
-                [cuts, self.recover(self.members())].concat()
-            }
+            12 | 13 | 25 if topology.survives_blackout() => self.blackout(),
             14 | 15 if topology.mode.has_controller() => self.rollback_of_controller(),
             16 if topology.mode.has_controller() => {
                 let id = self.server();
@@ -357,6 +474,53 @@ impl EpisodeGenerator<'_> {
                     Fault::AwaitExits,
                 ]
             }
+            19 | 20 if topology.mode.elects_master() => self.election_among_incomplete_logs(),
+            21 => vec![Fault::Pause(self.broker()), Fault::WaitMs(3_500)],
+            22 | 23 => {
+                let mut others = topology.servers();
+                others.retain(|id| *id != self.master);
+                let fault = self.pick(&[LinkFault::Stall, LinkFault::Reject]);
+                vec![
+                    Fault::Links(vec![self.master], others, fault),
+                    Fault::WaitMs(3_000),
+                ]
+            }
+            24 => {
+                let skew = Fault::SkewClock(self.broker(), self.rng.i64(-4_500..4_500));
+                [vec![skew, self.wait()], self.change_of_master().0].concat()
+            }
+            26 => {
+                let members = self.members();
+                let stops = members.iter().copied().map(Fault::Stop);
+                let restores = members.iter().copied().map(Fault::RestoreBackup);
+                let faults = Vec::from_iter(stops.chain([Fault::AwaitExits]).chain(restores));
+                [faults, self.recover(members)].concat()
+            }
+            9 | 14 | 15 if matches!(topology.mode, Mode::FixedAsync | Mode::FixedSync) => vec![
+                // A master that has stopped in order leaves nothing that only its volume has.
+                Fault::Links(vec![self.slave()], vec![self.master], LinkFault::Reject),
+                Fault::WaitMs(500),
+                Fault::Stop(self.master),
+                Fault::IdleMs(4_000),
+                Fault::RepairLinks,
+                Fault::AwaitExits,
+                Fault::EmptyVolume(self.master),
+            ],
+            27 | 28 if topology.mode.requires_two_copies() || topology.mode == Mode::FixedSync => {
+                self.loss_of_master_that_is_ahead()
+            }
+            29 => {
+                let fault = self.pick(&[LinkFault::Stall, LinkFault::Reject]);
+                vec![
+                    Fault::Links(vec![self.master], topology.name_servers(), fault),
+                    Fault::WaitMs(6_500),
+                ]
+            }
+            30 if topology.replicas > 1 => vec![Fault::Links(
+                vec![self.slave()],
+                vec![self.master],
+                LinkFault::Reject,
+            )],
             _ => self.storm(),
         };
         faults.push(self.wait());

@@ -12,9 +12,9 @@ use crate::audit::{audit, settled_master};
 use crate::client::{Clients, Target, consumer_group};
 use crate::cluster::{Cluster, SYNC_LATENCY_MS, TICK_MS};
 use crate::faults::{Episode, EpisodeGenerator, Fault};
-use crate::ledger::{Expectations, SendOutcome, THROTTLED_TOPIC, TOPIC};
+use crate::ledger::{Expectations, ORDERED_TOPIC, SendOutcome, THROTTLED_TOPIC, TOPIC};
 use crate::session::Session;
-use crate::topology::{Mode, ServerId, Topology, group_name};
+use crate::topology::{MemberIds, Mode, ServerId, Topology, group_name};
 use crate::workload::{Operation, QUOTA_PER_SECOND, Workload};
 
 const MIN_EPISODES: usize = 3;
@@ -27,6 +27,8 @@ const BUSY_MS: u64 = 500;
 const PROBE_INTERVAL_MS: u64 = 250;
 /// `shutdownDrainMs`: a broker that stops serves its clients for at least this long.
 const DRAIN_MS: u64 = 2_000;
+/// Clients keep using all addresses for this long after a planned change.
+const PLANNED_CHANGE_MS: u64 = 3_500;
 /// After a pause, a member refuses for this long what may have waited in its sockets.
 const BACKLOG_MS: u64 = 1_000;
 /// An elected group takes sends this long after the last fault, or after a single kill.
@@ -55,7 +57,8 @@ pub(crate) fn run(seed: u64) {
         } else {
             generator.change_of_master()
         };
-        let applications = rng.choose_multiple(Application::ALL, APPLICATIONS_PER_EPISODE);
+        let mut applications = rng.choose_multiple(Application::ALL, APPLICATIONS_PER_EPISODE);
+        applications.retain(|application| !application.is_slow() || rng.u8(..8) == 0);
         history.run_with_applications(&episode, group, &applications);
         needs_election &= history.master(group) == master;
         assert!(episodes <= 3 * MIN_EPISODES, "the master does not change");
@@ -75,9 +78,10 @@ impl History {
     /// Starts the servers in any order, and creates the topics.
     pub(crate) fn start(topology: Topology, seed: u64) -> Self {
         tracing::info!("{topology:?}");
+        let cluster = Cluster::new(topology, seed);
         let mut history = Self {
-            cluster: Cluster::new(topology, seed),
-            workload: Workload::new(Clients::new(topology)),
+            workload: Workload::new(Clients::new(topology, Arc::clone(&cluster.ledger))),
+            cluster,
             rng: Rng::with_seed(seed),
             last_fault_ms: 0,
             restarts_servers: false,
@@ -94,6 +98,9 @@ impl History {
             for (group, members) in (0..).zip(groups) {
                 let address = settled_master(&clients, group, &members).await?;
                 ensure!(clients.create_topic(&address, TOPIC, "").await);
+                ensure!(
+                    (clients.create_topic(&address, ORDERED_TOPIC, "+message.type=FIFO")).await
+                );
                 ensure!(clients.create_group(&address, &consumer_group(group)).await);
                 clients
                     .commit_offset(&Target {
@@ -109,6 +116,10 @@ impl History {
             }
             Ok(())
         });
+        if topology.groups > 1 {
+            // Until a slave has applied the state log, it places keys by the queues of one group.
+            history.idle(BUSY_MS);
+        }
         history.load(BUSY_MS);
         history.settle();
         history
@@ -189,7 +200,7 @@ impl History {
         }
     }
 
-    fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.finish_operations();
         self.await_exits();
         self.eventually(SETTLE_LIMIT_MS, |clients, groups| async move {
@@ -198,7 +209,7 @@ impl History {
     }
 
     /// Returns how many of the applications have come as far as their checks. None runs in an
-    /// episode that may lose what was acknowledged, or lead a request to another group.
+    /// episode that may lose what was acknowledged, lead a request to another group, or set a clock.
     pub(crate) fn run_with_applications(
         &mut self,
         episode: &Episode,
@@ -209,6 +220,7 @@ impl History {
         if expectations.may_lose_unconfirmed
             || expectations.may_lose_state
             || episode.swaps_addresses()
+            || episode.skews_clock()
         {
             self.run_episode(episode);
             return 0;
@@ -233,7 +245,7 @@ impl History {
         settled.send_replace(Some(self.addresses()));
         let results = self.cluster.block_on(async {
             let all = futures::future::try_join_all(tasks);
-            tokio::time::timeout(2 * harness::TIMEOUT, all).await
+            tokio::time::timeout(3 * harness::TIMEOUT, all).await
         });
         results.unwrap().unwrap().into_iter().map(usize::from).sum()
     }
@@ -249,18 +261,29 @@ impl History {
             self.apply(fault);
         }
         if episode.is_planned() {
-            self.load(DRAIN_MS);
+            for _ in 0..PLANNED_CHANGE_MS / PROBE_INTERVAL_MS {
+                self.probe(topology.brokers());
+            }
         }
         if episode.is_tolerated(topology) {
             self.check_availability(episode);
+        } else if episode.leaves_only_kills() {
+            self.check_remedy();
         }
-        self.repair();
+        if topology.mode.elects_master() && episode.cuts_only_name_servers_off() {
+            self.check_forwarding();
+        }
+        self.repair(episode);
         if episode
             .0
             .iter()
             .any(|fault| matches!(fault, Fault::Pause(_)))
         {
             self.load(BACKLOG_MS);
+        }
+        if topology.mode.elects_master() {
+            self.await_exits();
+            self.check_forwarding();
         }
         self.settle();
     }
@@ -271,14 +294,26 @@ impl History {
             may_lose_unconfirmed: topology.mode == Mode::FailoverAsync && episode.may_fail_over(),
             may_lose_state: topology.mode == Mode::FailoverRequired
                 && episode.may_destroy_only_copy(),
-            may_lose_unflushed: episode.is_blackout(topology),
+            may_lose_unacknowledged: episode.is_blackout(topology),
             may_show_older_offsets: episode.is_blackout(topology)
                 || episode.cuts_power() && !topology.mode.elects_master(),
+            keeps_commits: episode.is_planned(),
             ..Expectations::default()
         };
+        expectations.may_lose_unacknowledged |= expectations.may_lose_state;
+        if !topology.mode.elects_master()
+            && !episode.is_blackout(topology)
+            && episode.destroys_running_fixed_master()
+        {
+            // Consumers see what only the master has.
+            expectations.may_lose_unacknowledged = true;
+            expectations.may_lose_unconfirmed = topology.mode == Mode::FixedAsync;
+            expectations.may_lose_state =
+                topology.mode == Mode::FixedAsync || episode.may_destroy_only_copy();
+        }
         if topology.mode.elects_master() && episode.is_planned() {
             expectations.sends_succeed_ms =
-                self.cluster.now_ms()..self.last_fault_ms + DRAIN_MS - PROBE_INTERVAL_MS;
+                self.cluster.now_ms()..self.last_fault_ms + PLANNED_CHANGE_MS;
         }
         if topology.mode.elects_master() && episode.keeps_routes() {
             let spared = topology.name_servers().into_iter();
@@ -318,6 +353,32 @@ impl History {
         });
     }
 
+    /// Each running member of an elected group without a master says what is missing. The repair
+    /// then follows that advice.
+    fn check_remedy(&mut self) {
+        let topology = self.cluster.topology;
+        let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
+        let remedy = match topology.mode {
+            Mode::DLedger => "voters are needed",
+            mode if mode.has_controller() && topology.name_servers().iter().all(is_running) => {
+                ": start "
+            }
+            _ => return,
+        };
+        for id in topology.brokers() {
+            while self.cluster.master(id.group().unwrap()).is_none()
+                && let Some(status) = self.cluster.readiness(id)
+                && !status.as_ref().is_err_and(|why| why.contains(remedy))
+            {
+                assert!(
+                    self.cluster.now_ms() < self.last_fault_ms + RECOVERY_LIMIT_MS,
+                    "{id:?} has no master, and names no remedy: {status:?}"
+                );
+                self.load(PROBE_INTERVAL_MS);
+            }
+        }
+    }
+
     /// Fails unless each group acknowledges a send within this time of the last fault.
     pub(crate) fn await_sends(&mut self, limit_ms: u64) {
         let (topology, clients) = (self.cluster.topology, Arc::clone(&self.workload.clients));
@@ -332,25 +393,56 @@ impl History {
                 if first_ms.is_some() {
                     break;
                 }
-                for id in topology.members(group) {
-                    self.workload.start(&self.cluster, id, Operation::Send);
-                }
-                self.load(PROBE_INTERVAL_MS);
+                self.probe(topology.members(group));
             }
         }
     }
 
-    fn repair(&mut self) {
+    fn probe(&mut self, brokers: Vec<ServerId>) {
+        for id in brokers {
+            self.workload.start(&self.cluster, id, Operation::Send);
+        }
+        self.load(PROBE_INTERVAL_MS);
+    }
+
+    /// Every member of an elected group takes sends, also on connections from before the faults.
+    fn check_forwarding(&mut self) {
+        self.eventually(RECOVERY_LIMIT_MS, |clients, groups| async move {
+            for (group, members) in (0..).zip(groups) {
+                for address in members {
+                    let target = Target { group, address };
+                    let outcome = clients.send_pipelined(&target, (TOPIC, 1)).await;
+                    ensure!(
+                        matches!(outcome, Some(SendOutcome::Acknowledged(_))),
+                        "{target:?} does not forward: {outcome:?}"
+                    );
+                }
+            }
+            Ok(())
+        });
+    }
+
+    fn repair(&mut self, episode: &Episode) {
         tracing::info!("repair");
         let topology = self.cluster.topology;
         self.cluster.repair_links();
         for id in topology.servers() {
             let volume = &self.cluster.server(id).volume;
             volume.set_sync_latency_ms(SYNC_LATENCY_MS);
-            self.recover(id);
+            self.cluster.server(id).clock.set_skew_ms(0);
+            self.cluster.recover(id);
         }
         (self.restarts_servers, self.last_fault_ms) = (true, self.cluster.now_ms());
         self.load(BUSY_MS);
+        for fault in &episode.0 {
+            if let Fault::ReplaceMachine(id) = *fault
+                && episode.may_destroy_only_copy()
+                && topology.mode.has_controller()
+                && topology.member_ids == MemberIds::Unset
+            {
+                self.give_up_former_member(id);
+            }
+        }
         let mut full = topology.brokers();
         full.retain(|id| self.cluster.servers[id].volume.used_percent() > 0);
         if full.len() == 1 && topology.tolerates_one_failure() {
@@ -369,9 +461,19 @@ impl History {
         });
     }
 
-    fn recover(&mut self, id: ServerId) {
-        self.cluster.start(id);
-        self.cluster.running(id).unwrap().process.resume();
+    /// Without `brokerId`, the controller cannot know that this member replaces one that it waits
+    /// for. A person then does what the status says.
+    fn give_up_former_member(&mut self, id: ServerId) {
+        self.load(RECOVERY_LIMIT_MS / 2);
+        if let Some(Err(why)) = self.cluster.readiness(id)
+            && why.contains("--accept-loss")
+        {
+            let name = group_name(id.group().unwrap());
+            let admin = self.workload.clients.admin.clone();
+            let promotion = async move { admin.promote(&name, None, true).await };
+            let result = self.cluster.block_on(promotion);
+            tracing::info!("the loss is accepted: {result:?}");
+        }
     }
 
     pub(crate) fn apply(&mut self, fault: &Fault) {
@@ -395,9 +497,11 @@ impl History {
                     volume.cut_power(0);
                 }
             }
+            Fault::RestoreBackup(id) => cluster.restore_backup(id),
             Fault::Promote(id) => self.workload.start(cluster, id, Operation::Promote),
             Fault::Stop(id) => cluster.running(id).iter().for_each(|s| s.sigterm.cancel()),
-            Fault::Pause(id) => cluster.running(id).iter().for_each(|s| s.process.pause()),
+            Fault::Pause(id) => cluster.pause(id),
+            Fault::SkewClock(id, ms) => cluster.server(id).clock.set_skew_ms(ms),
             Fault::Kill(id) => cluster.kill(id),
             Fault::PowerCut(id) => cluster.cut_power(id, self.rng.u64(..)),
             Fault::EmptyVolume(id) | Fault::ReplaceMachine(id) => {
@@ -422,7 +526,7 @@ impl History {
                         .for_each(|to| cluster.break_link(from, *to, fault));
                 }
             }
-            Fault::Recover(id) => self.recover(id),
+            Fault::Recover(id) => cluster.recover(id),
             Fault::RepairLinks => cluster.repair_links(),
         }
         self.last_fault_ms = self.cluster.now_ms();

@@ -1,14 +1,26 @@
 //! What clients have asked for, and what they were told.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
+use crate::cluster::TICK_MS;
 use crate::topology::ServerId;
 
+/// A master that is cut off knows it this long after its replacement.
+const NOTICE_MS: u64 = 3_000;
 /// Its queue 0 takes the sends of all but the asynchronous producers, which use queue 1.
 pub(crate) const TOPIC: &str = "orders";
 /// A topic with a quota, and the same queues.
 pub(crate) const THROTTLED_TOPIC: &str = "throttled";
-pub(crate) const QUEUES: [Queue; 3] = [(TOPIC, 0), (TOPIC, 1), (THROTTLED_TOPIC, 1)];
+/// A FIFO topic, whose message groups are placed over the queues of all broker groups.
+pub(crate) const ORDERED_TOPIC: &str = "ordered";
+pub(crate) const QUEUES: [Queue; 5] = [
+    (TOPIC, 0),
+    (TOPIC, 1),
+    (THROTTLED_TOPIC, 1),
+    (ORDERED_TOPIC, 0),
+    (ORDERED_TOPIC, 1),
+];
 
 pub(crate) type Queue = (&'static str, i32);
 /// The index of a send in the ledger, which is also its body.
@@ -28,11 +40,13 @@ pub(crate) enum SendOutcome {
 /// One attempt of a producer. A retry is another message.
 #[derive(Clone, Debug)]
 pub(crate) struct SendRecord {
-    /// `None` if the address came from an old route, and may be that of another group by now.
+    /// `None` if brokers choose it, or if the address came from an old route.
     pub(crate) group: Option<u8>,
     pub(crate) queue: Queue,
     /// The id of the connection whose order it must keep.
     pub(crate) connection: Option<u64>,
+    /// Empty until it is answered or given up.
+    pub(crate) address: String,
     pub(crate) sent_at_ms: u64,
     pub(crate) answered_at_ms: u64,
     pub(crate) outcome: SendOutcome,
@@ -42,8 +56,8 @@ pub(crate) struct SendRecord {
 pub(crate) enum ResourceKind {
     Topic,
     ConsumerGroup,
-    /// The offset of a consumer group, as `cloneGroupOffset` makes it.
-    ClonedOffset,
+    ConsumerOffset,
+    RequestMode,
     User,
 }
 
@@ -70,10 +84,12 @@ pub(crate) struct Expectations {
     pub(crate) may_lose_unconfirmed: bool,
     /// A `Required` group serves consumers and administrators with one copy, which may be lost.
     pub(crate) may_lose_state: bool,
-    /// A power cut may take messages that were shown, but not acknowledged yet.
-    pub(crate) may_lose_unflushed: bool,
+    /// Messages may be lost that were shown to consumers, but not acknowledged to producers yet.
+    pub(crate) may_lose_unacknowledged: bool,
     /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
     pub(crate) may_show_older_offsets: bool,
+    /// Offsets stay from their commit on, and not only from the next record of the state log.
+    pub(crate) keeps_commits: bool,
     /// Sends that begin in this time must succeed.
     pub(crate) sends_succeed_ms: std::ops::Range<u64>,
     /// Name servers whose routes must have a master all the time.
@@ -85,6 +101,14 @@ pub(crate) struct Ledger {
     pub(crate) sends: Vec<SendRecord>,
     pub(crate) groups: BTreeMap<u8, GroupLedger>,
     pub(crate) expectations: Expectations,
+    /// When each machine last had the master with the highest term of its group.
+    led_until_ms: BTreeMap<IpAddr, u64>,
+    /// The sends that were acknowledged in the current step, with the machines that have stored them.
+    pub(crate) store_hosts: Vec<(MessageId, IpAddr)>,
+}
+
+pub(crate) fn message_group(id: MessageId) -> String {
+    format!("key-{}", id % 4)
 }
 
 pub(crate) fn now_ms() -> u64 {
@@ -106,6 +130,7 @@ impl Ledger {
             group,
             queue,
             connection,
+            address: String::new(),
             sent_at_ms: now_ms(),
             answered_at_ms: u64::MAX,
             outcome: SendOutcome::Unknown("no response yet".to_owned()),
@@ -116,6 +141,7 @@ impl Ledger {
     pub(crate) fn end_send(&mut self, id: MessageId, address: &str, outcome: SendOutcome) {
         let send = &mut self.sends[id];
         (send.answered_at_ms, send.outcome) = (now_ms(), outcome);
+        address.clone_into(&mut send.address);
         let (queue, sent_at_ms, outcome) = (send.queue, send.sent_at_ms, &send.outcome);
         tracing::info!(
             sent_at_ms,
@@ -126,17 +152,63 @@ impl Ledger {
             matches!(outcome, SendOutcome::Acknowledged(_))
                 || !must_succeed
                 || queue.0 == THROTTLED_TOPIC
-                || send.group.is_none(),
+                || queue.0 == TOPIC && send.group.is_none(),
             "a planned change has failed a send: {id} {outcome:?}"
         );
+    }
+
+    /// After each step, with the machines whose masters have the highest terms of their groups.
+    pub(crate) fn check_fencing(&mut self, masters: impl Iterator<Item = IpAddr>, now_ms: u64) {
+        (self.led_until_ms).extend(masters.map(|ip| (ip, now_ms + TICK_MS)));
+        for (id, store_host) in self.store_hosts.drain(..) {
+            assert!(
+                self.led_until_ms.get(&store_host) >= Some(&self.sends[id].sent_at_ms),
+                "a replaced master has acknowledged a send: {id} at {store_host}"
+            );
+        }
+    }
+
+    /// Whether a master was replaced so recently that it need not have noticed anything.
+    pub(crate) fn has_unaware_master(&self) -> bool {
+        let recent = now_ms().saturating_sub(NOTICE_MS)..now_ms();
+        self.led_until_ms
+            .values()
+            .any(|until| recent.contains(until))
+    }
+
+    /// A member must not forward the sends that have timed out while it was paused.
+    pub(crate) fn expire_sends(&mut self, address: &str, paused_at_ms: u64) {
+        for send in &mut self.sends {
+            if send.address == address
+                && send.sent_at_ms > paused_at_ms
+                && send.connection.is_some()
+                && send.queue.0 == TOPIC
+            {
+                send.outcome = SendOutcome::Refused("given up during a pause".to_owned());
+            }
+        }
     }
 
     pub(crate) fn deliver(&mut self, group: u8, queue: Queue, offset: usize, id: MessageId) {
         let before = self.group(group).delivered.insert((queue, offset), id);
         assert!(
-            before.is_none_or(|before| before == id) || self.expectations.may_lose_unflushed,
+            before.is_none_or(|before| before == id) || self.expectations.may_lose_unacknowledged,
             "consumers have seen two messages at one offset: {before:?}, {id} at {queue:?} {offset}"
         );
+    }
+
+    pub(crate) fn check_redelivery(&mut self, group: u8, id: MessageId, asked_at_ms: u64) {
+        assert!(
+            (self.group(group).consumed.get(&id)).is_none_or(|at| *at >= asked_at_ms),
+            "a message has come again after its acknowledgement: {id}"
+        );
+    }
+
+    pub(crate) fn consume(&mut self, group: u8, id: MessageId) {
+        if !self.expectations.may_lose_state {
+            tracing::info!("message {id} is consumed");
+            self.group(group).consumed.insert(id, now_ms());
+        }
     }
 
     /// When the group first acknowledged a send that began at this time or later.

@@ -14,6 +14,7 @@ mod audit;
 mod client;
 mod cluster;
 mod faults;
+mod grpc_client;
 mod history;
 mod ledger;
 mod retention;

@@ -89,7 +89,10 @@ pub(crate) fn run(seed: u64) {
         for address in &groups[0] {
             let first = clients.admin.min_offset(address, TOPIC, 0).await?;
             let (messages, _) = clients.admin.pull(address, TOPIC, 0, first, 32).await?;
-            let copies = messages.iter().filter(|m| message_id(m) == waiting).count();
+            let copies = messages
+                .iter()
+                .filter(|m| message_id(&m.body) == waiting)
+                .count();
             ensure!(
                 copies == 1,
                 "{address} has the waiting message {copies} times"

@@ -6,7 +6,9 @@ use crate::applications::Application;
 use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::history::{History, RECOVERY_LIMIT_MS};
+use crate::ledger::{ORDERED_TOPIC, ResourceKind};
 use crate::topology::{Mode, ServerId, Topology};
+use crate::workload::Operation;
 
 /// A settled group, its master, and one of its slaves.
 fn start(mode: Mode, seed: u64) -> (History, ServerId, ServerId) {
@@ -14,6 +16,80 @@ fn start(mode: Mode, seed: u64) -> (History, ServerId, ServerId) {
     let master = history.master(0);
     let slave = ServerId::Broker(0, u8::from(master.ordinal() == 0));
     (history, master, slave)
+}
+
+/// Repeats an operation at one broker for a second.
+fn repeat(history: &mut History, broker: ServerId, operation: Operation) {
+    for _ in 0..50 {
+        history.workload.start(&history.cluster, broker, operation);
+        history.idle(20);
+    }
+}
+
+#[test]
+fn a_master_that_copies_its_log_back_changes_no_offsets() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, _) = start(Mode::FixedSync, seed);
+        history.apply(&Fault::EmptyVolume(master));
+        history.apply(&Fault::Recover(master));
+        history.idle(30);
+        let clone = Operation::Administer(ResourceKind::ConsumerOffset);
+        history.workload.start(&history.cluster, master, clone);
+        history.settle();
+    });
+}
+
+#[test]
+fn an_empty_member_sends_no_message_group_to_a_wrong_queue() {
+    run_seeds(selected_seeds(0..12), |seed| {
+        let topology = Topology {
+            groups: 2,
+            ..Topology::of(Mode::FailoverPreferred)
+        };
+        let mut history = History::start(topology, seed);
+        let master = history.master(0);
+        let slave = ServerId::Broker(0, 1 - master.ordinal());
+        history.apply(&Fault::EmptyVolume(master));
+        history.apply(&Fault::Kill(slave));
+        for id in [master, slave] {
+            history.apply(&Fault::Recover(id));
+            repeat(&mut history, master, Operation::SendOverGrpc(ORDERED_TOPIC));
+        }
+        history.settle();
+    });
+}
+
+#[test]
+fn a_master_whose_clock_is_behind_repeats_no_timer_message() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::DLedger, seed);
+        repeat(
+            &mut history,
+            master,
+            Operation::SendDeferred("TIMER_DELAY_SEC\u{1}1\u{2}"),
+        );
+        history.run_episode(&Episode(vec![
+            Fault::IdleMs(2_000),
+            Fault::SkewClock(slave, -6_000),
+            Fault::Promote(slave),
+            Fault::IdleMs(1_000),
+            Fault::Promote(master),
+        ]));
+    });
+}
+
+#[test]
+fn a_follower_that_stops_does_not_stay_for_a_former_leader() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::DLedger, seed);
+        let third = ServerId::Broker(0, 3 - master.ordinal() - slave.ordinal());
+        history.run_episode(&Episode(vec![
+            Fault::Kill(third),
+            Fault::Stop(slave),
+            Fault::WaitMs(1_000),
+            Fault::EmptyVolume(master),
+        ]));
+    });
 }
 
 #[test]

@@ -110,11 +110,14 @@ impl Session {
         self.call(commit).await.map(drop)
     }
 
-    /// From here on, an error fails the history.
+    /// From here on, an error fails the history, whichever member of an elected group is asked.
     pub(crate) async fn await_repair(&mut self) -> Result<()> {
         let groups = self.settled.wait_for(Option::is_some).await?.clone();
         self.members = groups.unwrap().swap_remove(self.group.into());
         self.address = settled_master(&self.clients, self.group, &self.members).await?;
+        if self.clients.topology.mode.elects_master() {
+            self.address = fastrand::choice(self.members.clone()).unwrap();
+        }
         self.max_pause_ms = 0;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The servers of a cluster and their configuration. All timeouts have their defaults.
+//! The servers of a cluster and their configuration. Elections have their default timeouts.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -96,6 +96,12 @@ pub(crate) struct Topology {
     pub(crate) member_ids: MemberIds,
     /// `syncFlushTimeout`, or `None` for `ASYNC_FLUSH`.
     pub(crate) sync_flush_timeout_ms: Option<u32>,
+    pub(crate) slave_timeout_ms: i32,
+    pub(crate) slave_acks_after_flush: bool,
+    /// `cleanFileForciblyEnable`. An audit expects every message, so histories run without it.
+    pub(crate) cleans_forcibly: bool,
+    /// `enableSlaveActingMaster`.
+    pub(crate) slave_acts: bool,
     pub(crate) authenticates: bool,
 }
 
@@ -112,6 +118,10 @@ impl Topology {
             },
             member_ids: MemberIds::FromOne,
             sync_flush_timeout_ms: None,
+            slave_timeout_ms: 3_000,
+            slave_acks_after_flush: false,
+            cleans_forcibly: true,
+            slave_acts: false,
             authenticates: false,
         }
     }
@@ -135,6 +145,10 @@ impl Topology {
             replicas: Self::of(mode).replicas + u8::from(has_third),
             member_ids: rng.choice([FromOne, FromOne, FromZero, Unset]).unwrap(),
             sync_flush_timeout_ms: rng.choice([None, None, Some(5_000), Some(1_500)]).unwrap(),
+            slave_timeout_ms: rng.choice([3_000, 1_500]).unwrap(),
+            slave_acks_after_flush: mode == Mode::FailoverRequired && rng.bool(),
+            cleans_forcibly: false,
+            slave_acts: matches!(mode, Mode::FixedAsync | Mode::FixedSync) && rng.bool(),
             authenticates: rng.u8(..4) == 0,
         }
     }
@@ -142,6 +156,11 @@ impl Topology {
     /// Whether a group takes sends without any one of its members.
     pub(crate) fn tolerates_one_failure(self) -> bool {
         self.mode.elects_master() && (self.mode != Mode::FailoverRequired || self.replicas > 2)
+    }
+
+    /// Whether an acknowledged message is on a disk.
+    pub(crate) fn survives_blackout(self) -> bool {
+        self.sync_flush_timeout_ms.is_some() || self.slave_acks_after_flush
     }
 
     pub(crate) fn name_servers(self) -> Vec<ServerId> {
@@ -171,6 +190,7 @@ impl Topology {
         NamesrvConfig {
             bind_address: "0.0.0.0".to_owned(),
             listen_port: NAME_SERVER_PORT,
+            support_acting_master: self.slave_acts,
             enable_controller_in_namesrv: self.mode.has_controller(),
             controller_d_leger_group: "controller".to_owned(),
             controller_d_leger_peers: raft_peers(&self.name_servers(), CONTROLLER_PORT),
@@ -191,6 +211,14 @@ impl Topology {
             auto_create_topic_enable: false,
             slave_read_enable: true,
             recall_message_enable: true,
+            ha_slave_ack_after_flush: self.slave_acks_after_flush,
+            transaction_check_interval: 3_000,
+            transaction_check_max: 150,
+            clean_file_forcibly_enable: self.cleans_forcibly,
+            slave_timeout: self.slave_timeout_ms,
+            enable_slave_acting_master: self.slave_acts,
+            min_lite_ttl: 0,
+            lite_ttl_check_interval: 3_000,
             enable_lmq: true,
             enable_multi_dispatch: true,
             authentication_enabled: self.authenticates,

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 
 use crate::client::{Clients, Target};
 use crate::cluster::Cluster;
-use crate::ledger::{QUEUES, ResourceKind, THROTTLED_TOPIC, TOPIC};
+use crate::ledger::{ORDERED_TOPIC, QUEUES, ResourceKind, THROTTLED_TOPIC, TOPIC};
 use crate::topology::ServerId;
 
 pub(crate) const QUOTA_PER_SECOND: usize = 4;
@@ -19,7 +19,8 @@ pub(crate) enum Operation {
     SendBurst,
     SendThrottled,
     SendRouted,
-    SendOverGrpc,
+    SendOverGrpc(&'static str),
+    ReceiveOverGrpc,
     SendDeferred(&'static str),
     Transact {
         commits: bool,
@@ -27,6 +28,7 @@ pub(crate) enum Operation {
     Pull,
     Pop,
     CommitOffset,
+    CommitFirstOffset,
     QueryOffsets,
     QueryRoute,
     LockQueue,
@@ -34,12 +36,14 @@ pub(crate) enum Operation {
     Promote,
 }
 
-const WEIGHTS: [(Operation, usize); 19] = [
+const WEIGHTS: [(Operation, usize); 23] = [
     (Operation::Send, 30),
     (Operation::SendBurst, 1),
     (Operation::SendThrottled, 3),
     (Operation::SendRouted, 5),
-    (Operation::SendOverGrpc, 3),
+    (Operation::SendOverGrpc(TOPIC), 2),
+    (Operation::SendOverGrpc(ORDERED_TOPIC), 3),
+    (Operation::ReceiveOverGrpc, 2),
     (Operation::SendDeferred("DELAY\u{1}1\u{2}"), 2),
     (Operation::SendDeferred("TIMER_DELAY_SEC\u{1}1\u{2}"), 2),
     (Operation::Transact { commits: true }, 3),
@@ -47,13 +51,15 @@ const WEIGHTS: [(Operation, usize); 19] = [
     (Operation::Pull, 12),
     (Operation::Pop, 5),
     (Operation::CommitOffset, 4),
+    (Operation::CommitFirstOffset, 4),
+    (Operation::Administer(ResourceKind::RequestMode), 1),
     (Operation::QueryOffsets, 8),
     (Operation::QueryRoute, 10),
     (Operation::LockQueue, 3),
-    (Operation::Administer(ResourceKind::Topic), 2),
+    (Operation::Administer(ResourceKind::Topic), 3),
     (Operation::Administer(ResourceKind::ConsumerGroup), 1),
-    (Operation::Administer(ResourceKind::User), 1),
-    (Operation::Administer(ResourceKind::ClonedOffset), 1),
+    (Operation::Administer(ResourceKind::User), 2),
+    (Operation::Administer(ResourceKind::ConsumerOffset), 1),
 ];
 
 pub(crate) struct Workload {
@@ -118,12 +124,14 @@ async fn run(clients: Arc<Clients>, target: Target, operation: Operation, name: 
         }
         Operation::SendThrottled => drop(send_throttled().await),
         Operation::SendRouted => clients.send_routed(name_server).await,
-        Operation::SendOverGrpc => clients.send_over_grpc(&target).await,
+        Operation::SendOverGrpc(topic) => clients.send_over_grpc(&target, topic).await,
+        Operation::ReceiveOverGrpc => clients.receive_over_grpc(&target).await,
         Operation::SendDeferred(when) => drop(clients.send_deferred(&target, when).await),
         Operation::Transact { commits } => clients.transact(&target, commits).await,
         Operation::Pull => clients.pull(&target, QUEUES[fastrand::usize(..2)]).await,
         Operation::Pop => clients.pop(&target).await,
         Operation::CommitOffset => clients.commit_offset(&target).await,
+        Operation::CommitFirstOffset => clients.commit_first_offset(&target, name).await,
         Operation::QueryOffsets => clients.query_offsets(&target).await,
         Operation::QueryRoute => drop(clients.masters(name_server).await),
         Operation::LockQueue => clients.lock_queue(&target, name).await,

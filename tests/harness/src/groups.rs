@@ -48,7 +48,7 @@ impl GroupTimeouts {
 pub type GroupPermit = SemaphorePermit<'static>;
 
 /// A group keeps a core busy, so only one more of them than there are cores runs at a time, however
-/// many threads the tests have. Cargo runs one test program at a time.
+/// many threads a test program has.
 pub async fn group_permit() -> GroupPermit {
     static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
         Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) + 1)

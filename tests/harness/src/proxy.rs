@@ -87,12 +87,7 @@ impl Drop for FaultProxy {
 impl FaultProxy {
     /// Listens on a free port of `host` and forwards to `server`.
     pub async fn start(host: IpAddr, server: SocketAddr) -> io::Result<Self> {
-        Self::start_at(SocketAddr::new(host, 0), server).await
-    }
-
-    /// Listens on this address and forwards to `server`.
-    pub async fn start_at(address: SocketAddr, server: SocketAddr) -> io::Result<Self> {
-        let listener = BoundListener::bind(address)?.register()?;
+        let listener = BoundListener::bind(SocketAddr::new(host, 0))?.register()?;
         let address = listener.local_addr()?;
         let orders = watch::Sender::new(FaultConfig::default());
         let counters = Arc::new(ProxyCounters::default());

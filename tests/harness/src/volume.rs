@@ -1,6 +1,7 @@
 //! A volume that may lose what was not synced.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -22,6 +23,7 @@ const DISK_BYTES: u64 = 100 << 20;
 pub struct SimulatedDisk {
     /// By inode number.
     unsynced: Mutex<HashMap<u64, UnsyncedFile>>,
+    writes: AtomicU64,
     used_percent: AtomicU64,
     sync_latency_ms: AtomicU64,
     /// If set, each file of the log in this directory takes 1 % of the disk.
@@ -30,8 +32,8 @@ pub struct SimulatedDisk {
 
 struct UnsyncedFile {
     file: File,
-    /// Position and former content of the sectors that were written, in this order.
-    replaced: Vec<(u64, Vec<u8>)>,
+    /// Position and former content of the sectors that were written, and the number of the write.
+    replaced: Vec<(u64, Vec<u8>, u64)>,
 }
 
 impl Disk for SimulatedDisk {
@@ -46,23 +48,31 @@ impl Disk for SimulatedDisk {
                 file: file.try_clone().unwrap(),
                 replaced: Vec::new(),
             });
-        let mut at = position;
+        let (mut at, write) = (position, self.writes.fetch_add(1, Ordering::Relaxed));
         while !before.is_empty() {
             let len = before
                 .len()
                 .min((SECTOR_BYTES - at % SECTOR_BYTES) as usize);
             let rest = before.split_off(len);
-            known.replaced.push((at, before));
+            known.replaced.push((at, before, write));
             (at, before) = (at + len as u64, rest);
         }
         RealDisk.write_at(file, buffers, position)
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
+        let inode = file.metadata()?.ino();
+        // What is written during the sync is not covered by it.
+        let writes = self.writes.load(Ordering::Relaxed);
         if let latency @ 1.. = self.sync_latency_ms.load(Ordering::Relaxed) {
             runtime::thread::sleep(Duration::from_millis(latency));
         }
-        self.unsynced.lock().remove(&file.metadata()?.ino());
+        if let Entry::Occupied(mut file) = self.unsynced.lock().entry(inode) {
+            (file.get_mut().replaced).retain(|(.., write)| *write >= writes);
+            if file.get().replaced.is_empty() {
+                file.remove();
+            }
+        }
         Ok(())
     }
 
@@ -136,9 +146,9 @@ impl Volume {
     pub fn cut_power(&self, seed: u64) {
         for (_, UnsyncedFile { file, replaced }) in self.disk.unsynced.lock().drain() {
             // The order of the files differs from run to run, so each has its own generator.
-            let first = replaced.first().map_or(0, |(at, _)| *at);
+            let first = replaced.first().map_or(0, |(at, ..)| *at);
             let mut rng = Rng::with_seed(seed ^ first ^ (replaced.len() as u64) << 32);
-            for (at, before) in replaced[rng.usize(..=replaced.len())..].iter().rev() {
+            for (at, before, _) in replaced[rng.usize(..=replaced.len())..].iter().rev() {
                 file.write_all_at(before, *at).unwrap();
             }
         }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::{self, Command};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{env, fmt, thread};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -21,6 +21,8 @@ const MAX_OPEN_FILES: u64 = 10_240;
 
 /// The simulated time at the beginning of the current step.
 static STEP_MS: AtomicU64 = AtomicU64::new(0);
+/// Whether this process runs a history.
+static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
 /// Replaces libc's function, from which hash maps and tokio's `select!` get their seeds.
 ///
@@ -29,7 +31,11 @@ static STEP_MS: AtomicU64 = AtomicU64::new(0);
 /// `buffer` must be valid for writes of `length` bytes.
 #[cfg(target_os = "linux")]
 #[unsafe(no_mangle)]
-unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
+unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
+    if !IS_SEEDED.load(Ordering::Relaxed) {
+        // SAFETY: promised by the caller.
+        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) } as isize;
+    }
     for at in 0..length {
         // SAFETY: promised by the caller.
         unsafe { buffer.add(at).write(fastrand::u8(..)) };
@@ -116,6 +122,7 @@ fn enter(history: fn(u64)) -> String {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = Some(MAX_OPEN_FILES.min(limit.maximum.unwrap_or(u64::MAX)));
     setrlimit(Resource::Nofile, limit).unwrap();
+    IS_SEEDED.store(true, Ordering::Relaxed);
     // A new thread has not drawn its hash keys yet.
     thread::spawn(move || {
         fastrand::seed(seed);

@@ -1,0 +1,156 @@
+//! The requests of 5.x clients.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use bytes::{Buf as _, Bytes};
+use grpc::message::{
+    AckMessageEntry, AckMessageRequest, AckMessageResponse, Message, MessageQueue,
+    ReceiveMessageRequest, ReceiveMessageResponse, Resource, SendMessageRequest,
+    SendMessageResponse, Status, SystemProperties,
+};
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::rt::TokioIo;
+use runtime::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::client::{
+    Clients, INVISIBLE_MS, POLL_MS, REQUEST_TIMEOUT, SEND_ATTEMPTS, Target, message_id,
+};
+use crate::ledger::{ORDERED_TOPIC, SendOutcome, TOPIC, message_group, now_ms};
+use crate::topology::{GRPC_PORT, USER};
+
+/// With the HMAC-SHA1 of this date and the user's password.
+const GRPC_DATE: &str = "20261223T120000Z";
+const GRPC_SIGNATURE: &str = "63706562701C078B8FB0404526A5E5AD2900167C";
+
+#[derive(Clone)]
+struct TaskExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for TaskExecutor {
+    fn execute(&self, task: F) {
+        runtime::task::spawn(task);
+    }
+}
+
+fn is_ok(status: &Option<Status>) -> bool {
+    status
+        .as_ref()
+        .is_some_and(|status| status.code == grpc::code::OK)
+}
+
+/// Returns the messages of the response.
+async fn call<R: prost::Message + Default>(
+    target: &Target,
+    method: &str,
+    request: impl prost::Message,
+) -> Result<Vec<R>> {
+    let mut address: std::net::SocketAddr = target.address.parse()?;
+    address.set_port(GRPC_PORT);
+    let body = request.encode_to_vec();
+    let frame = [&[0][..], &(body.len() as u32).to_be_bytes(), &body].concat();
+    let uri = format!("http://{address}/apache.rocketmq.v2.MessagingService/{method}");
+    let authorization = format!(
+        "MQv2-HMAC-SHA1 Credential={USER}, SignedHeaders=x-mq-date-time, Signature={GRPC_SIGNATURE}"
+    );
+    let request = hyper::Request::post(uri)
+        .header("content-type", "application/grpc")
+        .header("x-mq-client-id", "client")
+        .header("x-mq-date-time", GRPC_DATE)
+        .header("authorization", authorization)
+        .body(Full::new(Bytes::from(frame)))?;
+    let response = async {
+        let stream = TokioIo::new(TcpStream::connect(address).await?);
+        let handshake = hyper::client::conn::http2::handshake(TaskExecutor, stream);
+        let (mut sender, connection) = handshake.await?;
+        runtime::task::spawn(connection);
+        let response = sender.send_request(request).await?;
+        anyhow::Ok(response.collect().await?.to_bytes())
+    };
+    let (mut frames, mut messages) = (timeout(REQUEST_TIMEOUT, response).await??, Vec::new());
+    while frames.try_get_u8().is_ok() {
+        let length = frames.get_u32() as usize;
+        messages.push(R::decode(frames.split_to(length)).unwrap());
+    }
+    Ok(messages)
+}
+
+impl Clients {
+    /// Stock clients repeat a send at once if they are told that its group has no master.
+    pub(crate) async fn send_over_grpc(&self, target: &Target, topic: &'static str) {
+        for attempt in 1..=SEND_ATTEMPTS {
+            let is_ordered = topic == ORDERED_TOPIC;
+            let group = (!is_ordered).then_some(target.group);
+            let id = self.ledger.lock().begin_send(group, (topic, 0), None);
+            let messages = vec![Message {
+                topic: Some(Resource::named(topic)),
+                system_properties: Some(SystemProperties {
+                    message_id: format!("01{id:032X}"),
+                    message_group: is_ordered.then(|| message_group(id)),
+                    ..SystemProperties::default()
+                }),
+                body: id.to_string().into(),
+                ..Message::default()
+            }];
+            let response = call(target, "SendMessage", SendMessageRequest { messages }).await;
+            let outcome = match response.as_deref() {
+                Ok([SendMessageResponse { status, .. }]) if is_ok(status) => {
+                    SendOutcome::Acknowledged(None)
+                }
+                Ok(
+                    [
+                        SendMessageResponse {
+                            status: Some(status),
+                            ..
+                        },
+                    ],
+                ) if status.code == grpc::code::HA_NOT_AVAILABLE && attempt < SEND_ATTEMPTS => {
+                    continue;
+                }
+                Ok(failure) => SendOutcome::Unknown(format!("{failure:?}")),
+                Err(error) => SendOutcome::Unknown(error.to_string()),
+            };
+            return self.ledger.lock().end_send(id, &target.address, outcome);
+        }
+    }
+
+    /// Receives and acknowledges messages, in the same consumer group as [`Self::pop`].
+    pub(crate) async fn receive_over_grpc(&self, target: &Target) {
+        let [group, topic] = ["poppers", TOPIC].map(|name| Some(Resource::named(name)));
+        let receive = ReceiveMessageRequest {
+            group: group.clone(),
+            message_queue: Some(MessageQueue {
+                topic: topic.clone(),
+                ..MessageQueue::default()
+            }),
+            batch_size: 1,
+            invisible_duration: Some(Duration::from_millis(INVISIBLE_MS).into()),
+            long_polling_timeout: Some(Duration::from_millis(POLL_MS).into()),
+            ..ReceiveMessageRequest::default()
+        };
+        let asked_at_ms = now_ms();
+        let responses = call::<ReceiveMessageResponse>(target, "ReceiveMessage", receive).await;
+        for message in responses.into_iter().flatten().filter_map(|r| r.message) {
+            let (id, system) = (
+                message_id(&message.body),
+                message.system_properties.unwrap(),
+            );
+            (self.ledger.lock()).check_redelivery(target.group, id, asked_at_ms);
+            tracing::info!("message {id} is received over gRPC");
+            let ack = AckMessageRequest {
+                group: group.clone(),
+                topic: topic.clone(),
+                entries: vec![AckMessageEntry {
+                    message_id: system.message_id,
+                    receipt_handle: system.receipt_handle.unwrap(),
+                    lite_topic: None,
+                }],
+            };
+            let response = call(target, "AckMessage", ack).await;
+            if matches!(response.as_deref(), Ok([AckMessageResponse { status, .. }]) if is_ok(status))
+            {
+                self.ledger.lock().consume(target.group, id);
+            }
+        }
+    }
+}
