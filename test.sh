@@ -109,13 +109,15 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   mkdir "$scripts"
   cargo test --workspace --locked --tests --config term.quiet=true \
     --config "target.'cfg(all())'.runner = ['$PWD/tests/defer.sh', '$scripts']" || return
+  echo "cargo test --workspace --locked --doc" >"$scripts/rustdoc.sh"
   # The programs named `it` wait for real processes most of the time, so the others run meanwhile.
+  # In reverse order, the longest ones begin early.
   export -f run_program
   # shellcheck disable=SC2016
   local run=(bash -c 'run_program "$0"')
   {
-    find "$scripts" -name 'it-*.sh' -print0 | RUST_TEST_THREADS=$((3 * cores)) xargs -0 -n 1 -P 2 "${run[@]}" &
-    find "$scripts" -name '*.sh' ! -name 'it-*' -print0 | RUST_TEST_THREADS=$cores xargs -0 -n 1 -P 2 "${run[@]}"
+    find "$scripts" -name 'it-*.sh' -print0 | sort -rz | RUST_TEST_THREADS=$((3 * cores)) xargs -0 -n 1 -P 2 "${run[@]}" &
+    find "$scripts" -name '*.sh' ! -name 'it-*' -print0 | sort -rz | RUST_TEST_THREADS=$cores xargs -0 -n 1 -P 2 "${run[@]}"
     code=$?
     wait $! && [ "$code" = 0 ]
   } | tee "$beside/tests"
@@ -180,8 +182,7 @@ for stage in "${stages[@]}"; do
     unit)
       step "build of the tests" cargo test --workspace --locked --no-run
       if runs clients || runs cost || runs e2e; then begin programs; fi
-      step "unit and integration" unit_tests
-      step "examples in the documentation" cargo test --workspace --locked --doc ;;
+      step "unit and integration" unit_tests ;;
     seeds)
       step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history
       step "more histories of clusters" clusters

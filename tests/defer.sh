@@ -2,9 +2,10 @@
 # tests/defer.sh DIRECTORY PROGRAM: a runner for `cargo test`, which would run one program after the
 # other. It writes a script that runs PROGRAM later, with cargo's working directory and environment.
 set -euo pipefail
+program=${2##*/}
 {
   export -p
-  printf 'cd %q || exit\necho %q\n' "$PWD" "     Running ${2##*/} of $CARGO_PKG_NAME"
+  printf 'cd %q || exit\necho %q\n' "$PWD" "     Running $program of $CARGO_PKG_NAME"
   # With this variable, the test programs of a stable toolchain accept --report-time.
   printf 'RUSTC_BOOTSTRAP=1 exec %q -Z unstable-options --report-time\n' "$2"
-} >"$1/${2##*/}.sh"
+} >"$1/${program%-*}-$CARGO_PKG_NAME-${program##*-}.sh"

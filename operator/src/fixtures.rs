@@ -289,7 +289,7 @@ impl FakeKube {
         state.release_claims();
         let (mut wanted, mut away, mut keep) = (0, 0, BTreeSet::new());
         for (key, mut set) in sets {
-            let revision = config_hash(set["spec"]["template"].to_string().as_bytes());
+            let revision = config_hash(&serde_json::to_vec(&set["spec"]["template"]).unwrap());
             let replicas = set["spec"]["replicas"].as_i64().unwrap();
             let status = json!({"replicas": replicas, "observedGeneration": set["metadata"]["generation"], "updateRevision": revision});
             if set["status"] != status {
@@ -748,6 +748,7 @@ impl FakeKubeState {
             ("fileReservedTime", "72"),
             ("slaveReadEnable", "false"),
             ("traceOn", "true"),
+            ("totalReplicas", "1"),
             ("lostBrokerGroups", ""),
             ("brokerPermission", "6"),
         ]
@@ -937,10 +938,12 @@ impl FakeKubeState {
             })
             .map(|(_, object)| object)
             .collect();
-        respond(
-            200,
-            &json!({"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": self.last_number.to_string()}, "items": items}),
-        )
+        // `json!` would copy the items.
+        let (version, items) = (self.last_number, serde_json::to_string(&items).unwrap());
+        let list = format!(
+            r#"{{"apiVersion":"v1","kind":"List","metadata":{{"resourceVersion":"{version}"}},"items":{items}}}"#
+        );
+        Response::new(Body::from(list.into_bytes()))
     }
 
     fn apply(

@@ -4,7 +4,6 @@
 mod metadata;
 mod yaml;
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -349,20 +348,11 @@ fn validate_against_crd(object: &Value, old: Option<&Value>) -> Result<(), Vec<S
     })
 }
 
-/// The schema of a kind. All of them are built once, because that takes longer than a check.
+/// The schema of a kind, as `crdgen` has written it.
 fn schema(kind: &str) -> Option<&'static Value> {
-    static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
-        api::crds()
-            .into_iter()
-            .filter_map(|definition| {
-                let mut versions = definition.spec.versions.into_iter();
-                let version = versions.find(|v| v.name == api::VERSION)?;
-                let schema = serde_json::to_value(version.schema?.open_api_v3_schema?).ok()?;
-                Some((definition.spec.names.kind, schema))
-            })
-            .collect()
-    });
-    SCHEMAS.get(kind)
+    static SCHEMAS: LazyLock<Option<Value>> =
+        LazyLock::new(|| include_str!("schemas.json").parse().ok());
+    SCHEMAS.as_ref()?.get(kind)
 }
 
 fn prefixed(path: &str, message: &str) -> String {

@@ -132,9 +132,24 @@ pub fn crd_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error>
     crds().into_iter().map(file).collect()
 }
 
+/// The schemas of [`crds`] by kind. Deriving them takes longer than starting a local cluster.
+fn schemas_json() -> String {
+    let schemas = crds().into_iter().filter_map(|crd| {
+        let version = crd.spec.versions.into_iter().find(|v| v.name == VERSION)?;
+        Some((crd.spec.names.kind, version.schema?.open_api_v3_schema?))
+    });
+    format!("{}\n", json!(BTreeMap::from_iter(schemas)))
+}
+
 /// The text of every file that `crdgen` writes, by its path in the repository.
 pub fn generated_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error> {
-    let mut files = BTreeMap::from([("docs/crd-reference.md".to_owned(), reference::markdown())]);
+    let mut files = BTreeMap::from([
+        ("docs/crd-reference.md".to_owned(), reference::markdown()),
+        (
+            "rocketctl/src/manifest/schemas.json".to_owned(),
+            schemas_json(),
+        ),
+    ]);
     for (name, text) in crd_files()? {
         for directory in ["crds", "charts/rocketcluster-operator/files"] {
             files.insert(format!("{directory}/{name}"), text.clone());

@@ -1,5 +1,6 @@
 //! Writes the custom resource definitions, one file for each kind, into `crds/` and into the chart,
-//! and their reference into `docs/`: `cargo run -p operator-core --bin crdgen`.
+//! their schemas into `rocketctl`, and their reference into `docs/`:
+//! `cargo run -p operator-core --bin crdgen`.
 
 use std::path::Path;
 use std::process::ExitCode;
