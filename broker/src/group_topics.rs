@@ -50,10 +50,24 @@ impl<'a> GroupTopics<'a> {
     }
 
     /// The topics that the group reads, and for which it has committed offsets.
-    pub(crate) fn committed(&self) -> BTreeSet<String> {
+    fn committed(&self) -> BTreeSet<String> {
         let mut topics = self.broker.metadata.offsets.topics_of_group(self.group);
         topics.retain(|topic| self.reads(topic));
         topics
+    }
+
+    /// Whether a member has no subscription. Such a consumer may read for long before it commits.
+    pub(crate) fn assigns_queues(&self) -> bool {
+        !self.is_complete && self.broker.clients.consumers.group(self.group).is_some()
+    }
+
+    /// The topics of its statistics. As upstream, a subscription counts from its first commit.
+    pub(crate) fn in_statistics(&self) -> BTreeSet<String> {
+        if self.assigns_queues() {
+            self.all()
+        } else {
+            self.committed()
+        }
     }
 
     /// All topics that the group is known to read.

@@ -458,6 +458,11 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         let effect = format!("The group {group} will skip messages with other tags");
         args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
+    // What a group has not read in its other queues must not be skipped.
+    let from_first = match &args.group {
+        Some(group) if !args.from_first => has_offsets(&admin, group, &args.topic).await?,
+        _ => args.from_first,
+    };
     let consumer = Arc::new(CliConsumer {
         admin,
         topic: args.topic.clone(),
@@ -470,7 +475,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
             args.tags.clone()
         },
         tags,
-        from_first: args.from_first,
+        from_first,
     });
     // A topic that does not exist yet may be created later. If the command does not wait for
     // messages, it is a mistake.
@@ -492,6 +497,22 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         consumer.leave().await;
     }
     result
+}
+
+/// Whether the group has an offset in any queue of the topic.
+async fn has_offsets(admin: &AdminClient, group: &str, topic: &str) -> Result<bool> {
+    let Some(route) = admin.topic_route(topic).await? else {
+        return Ok(false);
+    };
+    for (queue, address) in read_queues(&route, topic) {
+        let offset = admin.consumer_offset(&address, group, topic, queue.queue_id);
+        match offset.await.context("cannot read the group's offsets") {
+            Ok(None) => {}
+            Err(error) if is_forbidden(&error) => return Err(forbidden(topic, error)),
+            offset => return offset.map(|_| true),
+        }
+    }
+    Ok(false)
 }
 
 async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> Result<()> {

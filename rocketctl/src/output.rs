@@ -36,6 +36,9 @@ pub(crate) fn outlive_reader() {
 pub(crate) fn write_out(text: fmt::Arguments<'_>) {
     if let Err(e) = std::io::stdout().write_fmt(text) {
         let is_closed = e.kind() == std::io::ErrorKind::BrokenPipe;
+        if !is_closed {
+            eprintln!("error: cannot write the output: {e}");
+        }
         if !(is_closed && OUTLIVES_READER.load(Ordering::Relaxed)) {
             std::process::exit(i32::from(!is_closed));
         }

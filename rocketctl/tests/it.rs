@@ -439,6 +439,10 @@ fn a_group_shares_its_progress() {
         2,
         "it goes on where it was"
     );
+    f.ok(&["topic", "create", "t", "-q", "6"]);
+    f.ok(&["send", "-t", "t", "-m", "x", "-c", "6", "-q"]);
+    let read = f.ok(&["consume", "-t", "t", "-g", "G", "-c", "6"]);
+    assert!(read.contains("queue 5 offset 0"), "a new queue is skipped");
     assert!(f.ok(&["consumer", "progress"]).contains('G'));
     f.ok(&["topic", "delete", "t"]);
     assert!(

@@ -145,6 +145,7 @@ fn measure(
     let config = &broker.metadata.topics.get(stored)?.config;
     let committed = broker.metadata.offsets.offsets(group, stored);
     let leases = broker.leases.find(group, topic);
+    let assigns_queues = leases.is_none() && GroupTopics::of(broker, group).assigns_queues();
     let (mut ready, mut in_flight) = (0, 0);
     let mut firsts = OldestBacklogMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
@@ -156,13 +157,17 @@ fn measure(
                 .get(&PopQueueId { source, id })
                 .map(of_leases)
         });
-        let committed = committed.as_ref().and_then(|offsets| offsets.get(&id));
+        let committed = committed
+            .as_ref()
+            .and_then(|offsets| offsets.get(&id).copied());
+        let committed =
+            committed.or_else(|| assigns_queues.then(|| broker.store.min_offset(stored, id)));
         let (done, next, handed_out) = match (on_lease, committed) {
             (Some(on_lease), _) => on_lease,
             (None, Some(done)) => {
                 let pulled = broker.metadata.offsets.query_pull_offset(group, stored, id);
-                let next = pulled.unwrap_or(0).clamp(*done, end.max(*done));
-                (*done, next, next - done)
+                let next = pulled.unwrap_or(0).clamp(done, end.max(done));
+                (done, next, next - done)
             }
             // The group has not begun to consume this queue. Upstream counts nothing, either.
             (None, None) => continue,

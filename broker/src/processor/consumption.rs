@@ -34,7 +34,7 @@ pub(crate) fn get_consume_stats(
     );
     let read = GroupTopics::of(broker, group);
     let topics: BTreeSet<String> = match asked {
-        ("", "") => read.committed(),
+        ("", "") => read.in_statistics(),
         ("", list) => list
             .split(TOPIC_LIST_SEPARATOR)
             .filter(|name| !name.is_empty())
@@ -73,7 +73,7 @@ pub(crate) fn get_broker_consume_stats(
     };
     for group in broker.metadata.groups.names() {
         let mut of_group = Vec::new();
-        for name in GroupTopics::of(broker, &group).committed() {
+        for name in GroupTopics::of(broker, &group).in_statistics() {
             let Some(topic) = broker.metadata.topics.get(&name) else {
                 continue;
             };

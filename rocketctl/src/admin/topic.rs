@@ -226,7 +226,7 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
         .delete_topic(&masters, topic, cluster)
         .await
         .into_result()
-        .context("some servers may still have the topic; repeat the command")?;
+        .context("some servers may still have the topic")?;
     say!("delete topic [{topic}] success.");
     Ok(())
 }

@@ -151,7 +151,8 @@ async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
     }
     use Step::{Broadcast, Commit, Heartbeat, Leave, Pull};
     let (none, own, other): (&[&str], &[&str], &[&str]) = (&[], &["T"], &["other"]);
-    let cases: [(&str, &[Step], i64); 15] = [
+    let cases: [(&str, &[Step], i64); 16] = [
+        ("uncommitted", &[Heartbeat(0, none), Pull], 10),
         ("offline", &[Commit], 7),
         ("subscribes", &[Commit, Heartbeat(0, own)], 7),
         ("assigns", &[Commit, Heartbeat(0, none)], 7),
