@@ -34,7 +34,8 @@ const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
 const FLAG_UNIT: i32 = 1;
 const FLAG_UNIT_SUB: i32 = 2;
 
-/// Identifies a connection. A broker's entry belongs to the connection that registered it last.
+/// Identifies a connection. A broker's entry belongs to the newest one that has registered it:
+/// a request from a connection that the broker has given up may be read last.
 pub type ConnectionId = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -277,7 +278,8 @@ impl RouteInfoManager {
                 .filter(|t| *t > 0)
                 .unwrap_or(DEFAULT_BROKER_EXPIRED_MS),
             data_version: r.data_version,
-            connection: r.connection,
+            connection: (self.live.get(&key))
+                .map_or(r.connection, |l| l.connection.max(r.connection)),
             ha_server_addr: r.ha_server_addr.clone(),
             grpc_port: r.grpc_port,
         };
@@ -491,7 +493,7 @@ impl RouteInfoManager {
         })
     }
 
-    /// The brokers that registered last through this connection.
+    /// The brokers whose entries belong to this connection.
     pub fn registered_by(&self, connection: ConnectionId) -> Vec<BrokerUnregistration> {
         self.live
             .iter()

@@ -398,7 +398,12 @@ impl BrokerState {
         {
             return Err(DurabilityError::NotMaster.into());
         }
-        let result = change()?;
+        let result = change();
+        if is_master {
+            // The role may have ended while the change waited.
+            self.state_log.discard_unlogged();
+        }
+        let result = result?;
         if is_master {
             self.state_log.flush().map_err(DurabilityError::from)?;
             self.wait_durable(self.store.appended(), epoch)?;

@@ -223,7 +223,7 @@ impl RequestForwarder {
         self.hold_within(max_hold(broker), Instant::now())
     }
 
-    /// The same for an offset commit after [`prepare_transfer`].
+    /// The same for an offset commit or an unlock after [`prepare_transfer`].
     pub(crate) fn hold_commit(&mut self, broker: &BrokerState) -> Option<Duration> {
         let term = broker.node.role.current().term;
         let is_transferring = (broker.clients.forwarding).is_transferring(term, Instant::now());

@@ -181,6 +181,7 @@ impl RemotingService for RequestDispatcher {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
+        let _non_blocking = runtime::blocking::NonBlockingGuard::enter();
         let principal = &match self.admit(connection, local, &request) {
             Ok(principal) => principal,
             // Only producers read the additional fields.
@@ -192,8 +193,10 @@ impl RemotingService for RequestDispatcher {
         {
             return;
         }
-        if request.header.code == code::UPDATE_CONSUMER_OFFSET
-            && let Some(delay) = forwarder.hold_commit(broker)
+        if matches!(
+            request.header.code,
+            code::UPDATE_CONSUMER_OFFSET | code::UNLOCK_BATCH_MQ
+        ) && let Some(delay) = forwarder.hold_commit(broker)
         {
             return connection.defer_request(delay);
         }

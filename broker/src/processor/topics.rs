@@ -13,6 +13,7 @@ use protocol::body::{
 use protocol::quota::Quota;
 use protocol::static_topic::TopicQueueMappingDetail;
 use protocol::{RemotingCommand, response_code};
+use store::DiskReservePriority;
 
 use super::attributes;
 use super::handler::{
@@ -231,6 +232,13 @@ pub(super) fn delete_topics(
     let committer = &broker.metadata.committer;
     let now = committer.current_version();
     for topic in topics {
+        if broker.node.is_master() && !committer.is_shared() {
+            // Without its record, a restart would bring the topic back, and its queues only on slaves.
+            let has_room = broker
+                .store
+                .check_writable(DiskReservePriority::Essential, || 0);
+            has_room.map_err(|error| RequestError::system_error(error.to_string()))?;
+        }
         broker.metadata.topics.delete(&topic)?;
         broker.lite.remove_clients(|key, _| key.parent == topic);
         if !committer.is_shared() {

@@ -504,12 +504,18 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // The consumer may have read further at a successor.
-        _ if verdict.next < job.offset && crate::forward::may_be_replaced(broker) => {
+        _ if verdict.next < job.offset && may_have_read_elsewhere(broker, job) => {
             on_a_slave(verdict, result, job.offset, false, false)
         }
         _ => verdict,
     }
+}
+
+/// Whether a consumer may rightly be ahead of this master: at its successor, or at a follower that
+/// shows committed messages sooner.
+#[cold]
+fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
+    crate::forward::may_be_replaced(broker) || job.offset <= job.queue.end_offset()
 }
 
 /// Adapts a response for a slave.

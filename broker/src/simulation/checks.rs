@@ -1,7 +1,7 @@
 //! Compares brokers with the model, and ends a history.
 
 use broker_core::BrokerState;
-use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use broker_core::metadata::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
 use protocol::message::MessageRecordView;
 use store::{MessageStore, StoreStep};
 
@@ -36,7 +36,11 @@ impl History {
                 let position = units[0].0.unsigned_abs();
                 assert!(position >= begin, "{queue:?} has an old record at {offset}");
                 let bytes = self.store().record_at(position).unwrap();
-                let number = number_of(&MessageRecordView::parse(&bytes).unwrap());
+                let message = MessageRecordView::parse(&bytes).unwrap();
+                let number = number_of(&message);
+                if topic == TRANS_CHECK_MAX_TIME_TOPIC {
+                    self.check_abandonment(&message);
+                }
                 self.model.state.check_arrival(topic, number, now);
                 let exists = self.topics.get(topic).is_none_or(|count| queue_id < *count);
                 assert!(exists, "{number} enters {queue:?}, which is removed");
@@ -44,6 +48,18 @@ impl History {
                 self.record(begin, Event::Arrived(queue, QueueEntry { number, record }));
             }
         }
+    }
+
+    /// A transaction is given up only after its last check, or after `fileReservedTime`.
+    fn check_abandonment(&self, half: &MessageRecordView<'_>) {
+        let config = self.master().state.node.config();
+        let checks = half.property("TRANSACTION_CHECK_TIMES").unwrap_or(b"0");
+        let checks: i32 = str::from_utf8(checks).unwrap().parse().unwrap();
+        let age_hours = (self.now_ms() - half.born_timestamp) / 3_600_000;
+        assert!(
+            checks >= config.transaction_check_max || age_hours >= config.file_reserved_time.into(),
+            "a transaction is given up after {checks} checks"
+        );
     }
 
     /// Checks that each queue has its numbering and all messages that have not expired.
@@ -71,7 +87,7 @@ impl History {
     }
 
     /// Checks a broker that has applied the whole log.
-    fn check_state(&self, broker: &BrokerState) {
+    pub(super) fn check_state(&self, broker: &BrokerState) {
         self.check_queues(&broker.store);
         for queue @ (topic, queue_id) in PULLED_QUEUES {
             let offset = broker.metadata.offsets.query(PULL_GROUP, topic, queue_id);
@@ -260,10 +276,6 @@ impl History {
         self.master_volume.set_used_percent(0);
         self.step_master(BackgroundStep::Store(StoreStep::Clean));
         self.catch_up();
-        if self.environment.time.was_set_back() {
-            // A slave may count delivered timer messages as waiting until the next one is due.
-            return;
-        }
         let keeps_file = |history: &Self| {
             let slave = history.slave.as_ref();
             slave.is_some_and(|slave| slave.state.store.min_phy_offset() < end)

@@ -3,6 +3,7 @@
 //! The master starts again within the operation that has ended it. All other faults last until a
 //! later operation ends them, so they overlap.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use broker_core::delay::delivery::{DueMessageDestination, EscapeBridge, EscapeMessage};
@@ -14,7 +15,7 @@ use store::StoreStep;
 
 use super::history::History;
 use super::link::{copy_log, ha_steps};
-use super::model::{Event, MessageNumber, Name, PULL_GROUP, Setting, all_queues};
+use super::model::{Event, MessageNumber, Name, PULL_GROUP, all_queues};
 use super::process::{BackgroundStep, SimulatedBroker};
 use super::producers::{PRODUCER_GROUP, number_of};
 use crate::replication::ha::metadata_sync;
@@ -81,8 +82,9 @@ impl History {
         }
     }
 
-    /// Lets the master recover its log and serve. Returns where the recovered log ends.
-    fn recover_master(&mut self, asks_slave: bool) -> u64 {
+    /// Lets the master recover its log and serve. Returns the end of the log, as the range that it
+    /// has copied from its slave.
+    fn recover_master(&mut self, asks_slave: bool) -> Range<u64> {
         if let Some(slave) = self.slave.as_mut().filter(|_| asks_slave) {
             // A start takes longer than the interval of this step.
             slave.step(BackgroundStep::StateLog);
@@ -90,7 +92,7 @@ impl History {
         let (environment, mode) = (&self.environment, self.environment.mode);
         let mut master = SimulatedBroker::start(environment, &self.master_volume, mode.master_role);
         let store = Arc::clone(&master.state.store);
-        let end;
+        let mut copied = store.appended()..store.appended();
         if mode.has_slave {
             let slave = self.slave.as_ref().filter(|_| asks_slave);
             let steps = ha_steps(&master, slave);
@@ -100,20 +102,19 @@ impl History {
             {
                 copy_log(&slave.state.store, &store, until);
             }
-            end = store.appended();
+            copied.end = store.appended();
             environment.complete(steps.become_master(lost));
-        } else {
-            end = store.appended();
         }
         master.step(BackgroundStep::Supervisor);
         self.master = Some(master);
-        end
+        copied
     }
 
     /// Starts the master and checks what it has. Its log ended at `former_end`.
     fn start_master(&mut self, former_end: u64, allowed: AllowedLoss, asks_slave: bool) {
         self.environment.time.advance(self.rng.i64(1..3_000));
-        let end = self.recover_master(asks_slave);
+        let copied = self.recover_master(asks_slave);
+        let end = copied.end;
         self.note(format_args!(
             "the master has {end} of {former_end}, may lose {allowed:?}, asks its slave: {asks_slave}"
         ));
@@ -122,15 +123,27 @@ impl History {
             AllowedLoss::Unacknowledged => self.model.acknowledged_end,
             AllowedLoss::Anything => 0,
         };
-        assert!(end >= required, "acknowledged records are lost");
-        assert!(end <= former_end, "lost records are back");
-        if end < former_end {
+        let fork = self.slave_fork.take_if(|_| !copied.is_empty());
+        let kept = if fork.is_some() { copied.start } else { end };
+        assert!(kept >= required, "acknowledged records are lost");
+        assert!(kept <= former_end, "lost records are back");
+        self.backup_end.take_if(|backup_end| *backup_end > kept);
+        if let Some(fork) = fork {
+            self.note(format_args!("the slave's history continues"));
+            self.model.switch_to(fork, kept);
+            self.forget_after(end);
+        } else if end < former_end {
+            self.slave_fork.get_or_insert_with(|| self.model.fork());
             self.forget_after(end);
         }
         self.check_recovered_state();
         self.create_missing();
-        if end < former_end {
-            self.mark_new_history();
+        if end < former_end && self.environment.mode.has_slave {
+            if self.environment.mode.writes_at_once {
+                self.set_request_mode();
+                self.step_master(BackgroundStep::Store(StoreStep::Flush));
+            }
+            self.slave_lacks_until = Some(self.log_end());
         }
         let heartbeat = HeartbeatData {
             client_id: "client".to_owned(),
@@ -149,7 +162,6 @@ impl History {
     /// The log has lost everything behind this position.
     fn forget_after(&mut self, end: u64) {
         let lost = self.model.truncate(end);
-        self.backup_end.take_if(|backup_end| *backup_end > end);
         // Positions and offsets will be used again, so handles could name other messages.
         self.popped.clear();
         self.producers.prepared.clear();
@@ -158,26 +170,6 @@ impl History {
             if is_torn {
                 self.repeat_deletion(&event);
             }
-            // A former master cannot take these back: it has removed queues or saved its users.
-            let is_final = matches!(
-                event,
-                Event::TopicDeleted(_)
-                    | Event::GroupDeleted(_)
-                    | Event::Configured(Setting::PasswordOfUser(_), _)
-            );
-            if is_final && self.slave.is_none() {
-                self.slave_volume.clear();
-            }
-        }
-    }
-
-    /// Syncs a record that the slave cannot have. Otherwise the master could copy the lost part of
-    /// the log back at its next start, and the model would have to remember several histories.
-    fn mark_new_history(&mut self) {
-        if self.environment.mode.has_slave {
-            self.set_request_mode();
-            self.step_master(BackgroundStep::Store(StoreStep::Flush));
-            self.slave_lacks_until = Some(self.log_end());
         }
     }
 
@@ -264,10 +256,9 @@ impl History {
     }
 
     /// The master is killed, and a slave that has all of its log sends what falls due to another
-    /// group. The master must not deliver that again, unless the clock was set back: it then cannot
-    /// tell whose progress is newer.
+    /// group. The master must not deliver that again.
     pub(super) fn let_slave_act(&mut self) {
-        if !self.environment.link.is_flowing() || self.environment.time.was_set_back() {
+        if !self.environment.link.is_flowing() {
             return;
         }
         self.transfer(u64::MAX);
@@ -414,6 +405,7 @@ impl History {
             return self.reconnect();
         }
         link.connect(&master.state, &slave.state);
+        self.slave_fork = None;
         self.note(format_args!(
             "the slave has {before} and follows from {after}"
         ));
@@ -478,8 +470,5 @@ impl History {
         let ms = self.choose(&[-600_000, -20_000, -1_500, 20_000, 600_000]);
         self.note(format_args!("by {ms} ms"));
         self.environment.time.jump(ms);
-        if ms < 0 {
-            self.record(self.log_end(), Event::ClockSetBack(self.now_ms()));
-        }
     }
 }

@@ -16,7 +16,7 @@ use super::connection::ResponseFuture;
 use super::consumers::PoppedMessage;
 use super::link::{SharedLink, ha_steps};
 use super::model::{
-    COMPACTED_TOPIC, Event, LITE_PARENT, MAX_QUEUES, Model, Name, PULL_RETRIES, TOPICS,
+    COMPACTED_TOPIC, Event, Fork, LITE_PARENT, MAX_QUEUES, Model, Name, PULL_RETRIES, TOPICS,
 };
 use super::process::{BackgroundStep, Environment, Mode, SimulatedBroker};
 use super::producers::Producers;
@@ -71,6 +71,7 @@ const LITE_OPERATIONS: &[Operation] = &[
     ("send to a lite topic", 40, History::send_lite),
     ("subscribe", 24, History::subscribe),
     ("unsubscribe", 6, History::unsubscribe),
+    ("let subscriptions expire", 1, History::expire_subscriptions),
     ("pop lite topics", 60, History::pop_lite),
     ("acknowledge", 24, History::acknowledge),
     ("put a message off", 10, History::put_off),
@@ -119,6 +120,8 @@ pub(super) struct History {
     pub(super) slave_volume: Volume,
     /// The slave cannot replace the master before its log has reached this position.
     pub(super) slave_lacks_until: Option<u64>,
+    /// The history whose end the master has lost, until the slave has cut it off, too.
+    pub(super) slave_fork: Option<Fork>,
     pub(super) backup: Volume,
     /// End of the backup's log, if that is a beginning of the master's.
     pub(super) backup_end: Option<u64>,
@@ -142,6 +145,8 @@ impl History {
             has_slave,
             master_role,
             flush,
+            writes_at_once: seed % 4 == 1,
+            transaction_check_max: if seed % 4 == 2 { 1 } else { 1_000 },
         };
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         // Config files are synced, which a file system in memory does at no cost.
@@ -169,6 +174,7 @@ impl History {
             master_volume: volume("0"),
             slave_volume: volume("1"),
             slave_lacks_until: None,
+            slave_fork: None,
             backup: volume("backup"),
             backup_end: None,
             environment: Environment {

@@ -20,7 +20,7 @@ use super::model::{
     EXCLUSIVE_GROUP, Event, LITE_CLIENTS, LITE_GROUPS, LITE_PARENT, LITE_QUEUES, Name,
     SHARED_GROUP, Setting, WILDCARD_GROUP,
 };
-use super::process::{BROKER_NAME, BackgroundStep};
+use super::process::{BROKER_NAME, BackgroundStep, SUBSCRIPTION_TIMEOUT_MS};
 use super::producers::{ignore_response, number_of};
 
 /// A pop gives up after a second of real time. So only this many empty ones in a row are a fault.
@@ -138,6 +138,19 @@ impl History {
         }
         let (action, option) = (LiteSubscriptionAction::PartialAdd, start.map(|s| s.0));
         self.change_subscriptions(subscriber, action, &[queue], option, events);
+    }
+
+    /// All clients are silent for too long.
+    pub(super) fn expire_subscriptions(&mut self) {
+        self.load_leases();
+        self.environment.time.advance(SUBSCRIPTION_TIMEOUT_MS + 1);
+        let begin = self.log_end();
+        while self.step_master(BackgroundStep::Leases) {}
+        self.step_master(BackgroundStep::StateLog);
+        for setting in subscriptions() {
+            self.record(begin, Event::Configured(setting, None));
+        }
+        self.check_state(&self.master().state);
     }
 
     /// Ends one subscription, or sends a complete set that lacks it.

@@ -25,10 +25,6 @@ impl SimulatedTime {
         self.set_back_ms.fetch_sub(ms.min(0), Ordering::Relaxed);
     }
 
-    pub(super) fn was_set_back(&self) -> bool {
-        self.set_back_ms.load(Ordering::Relaxed) > 0
-    }
-
     pub(super) fn now_ms(&self) -> i64 {
         self.latest_ms() - self.set_back_ms.load(Ordering::Relaxed)
     }

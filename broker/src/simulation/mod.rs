@@ -90,6 +90,10 @@ fn every_history_keeps_the_promises_of_its_mode() {
 fn histories_that_have_found_faults_pass() {
     for (seed, fault) in [
         (
+            2_779,
+            "a master with the tables of its acting slave forgets lite subscriptions",
+        ),
+        (
             32_617,
             "an empty master takes progress that its slave has cut off",
         ),

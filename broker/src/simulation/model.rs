@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use broker_core::metadata::topic::TRANS_CHECK_MAX_TIME_TOPIC;
+
 pub(super) type Name = &'static str;
 /// The number of a message, with which its body begins.
 pub(super) type MessageNumber = u32;
@@ -31,9 +33,6 @@ pub(super) const WILDCARD_GROUP: Name = "wildcard";
 pub(super) const LITE_GROUPS: [Name; 3] = [SHARED_GROUP, EXCLUSIVE_GROUP, WILDCARD_GROUP];
 /// Each of these groups has both.
 pub(super) const LITE_CLIENTS: [Name; 2] = ["one", "two"];
-
-/// A timer message is delivered with its slot, at most this long after its time.
-const TIMER_SLACK_MS: i64 = 1_000;
 
 pub(super) const USER: Name = "alice";
 /// After this many retries a message is a dead letter.
@@ -69,7 +68,7 @@ pub(super) fn all_queues() -> impl Iterator<Item = QueueKey> {
         .into_iter()
         .flatten()
         .chain(dead_letters)
-        .chain([LITE_PARENT])
+        .chain([LITE_PARENT, TRANS_CHECK_MAX_TIME_TOPIC])
         .map(|topic| (topic, 0));
     PULLED_QUEUES.into_iter().chain(others)
 }
@@ -110,8 +109,6 @@ pub(super) enum Event {
     Acknowledged(Name, MessageNumber),
     /// The group has popped from this queue, which ends a reset.
     Visited(Name, QueueKey),
-    /// The wall clock shows this time again.
-    ClockSetBack(i64),
     /// The master has lost what was only in its memory.
     Restarted,
     /// The group continues at this offset.
@@ -155,9 +152,8 @@ pub(super) struct Delivery {
     /// The last one is due at this time.
     pub(super) due: i64,
     is_transaction: bool,
-    /// The clock was set back to before its time. A broker that indexes the timer messages anew
-    /// cannot know that it was delivered.
-    may_be_due_again: bool,
+    /// The broker has given the transaction up. As upstream, a late commit still delivers it.
+    is_abandoned: bool,
     pub(super) is_decided: bool,
 }
 
@@ -257,6 +253,13 @@ impl ReferenceState {
         if let Some(group) = popping_group_of(topic) {
             return self.check_redelivery(group, number, now);
         }
+        if topic == TRANS_CHECK_MAX_TIME_TOPIC {
+            let delivery = TOPICS
+                .iter()
+                .find_map(|topic| self.deliveries.get(&(*topic, number)));
+            let is_open = delivery.is_some_and(|d| !d.is_decided && !d.is_abandoned);
+            return assert!(is_open, "{number} is given up, but it is not open");
+        }
         let Some(delivery) = self.deliveries.get(&(topic, number)) else {
             panic!("{number} enters {topic}, but it was deleted or lost");
         };
@@ -266,7 +269,7 @@ impl ReferenceState {
             return;
         }
         assert!(
-            delivery.arrived < delivery.most || delivery.may_be_due_again && delivery.most > 0,
+            delivery.arrived < delivery.most,
             "{number} enters {topic} too often: {delivery:?}"
         );
         assert!(now >= delivery.not_before, "{number} enters {topic} early");
@@ -287,6 +290,7 @@ impl ReferenceState {
             Event::Arrived(queue, ref entry) => self.apply_arrival(queue, entry, is_torn),
             Event::Decided(topic, number, decision) => self.update(topic, number, |delivery| {
                 delivery.most = delivery.most.max((decision == Decision::Commit).into());
+                delivery.least |= u32::from(decision == Decision::Commit && !is_torn);
                 delivery.is_decided = !is_torn;
             }),
             Event::Escaped(topic, number) => self.update(topic, number, |delivery| {
@@ -304,11 +308,6 @@ impl ReferenceState {
                 let values = self.settings.entry(setting).or_insert_with(|| vec![None]);
                 values.retain(|_| is_torn);
                 values.push(value.clone());
-            }
-            Event::ClockSetBack(now) => {
-                for delivery in self.deliveries.values_mut() {
-                    delivery.may_be_due_again |= delivery.due + TIMER_SLACK_MS >= now;
-                }
             }
             Event::Restarted => {
                 for ((group, queue), (offset, _)) in self.resets.clone() {
@@ -368,6 +367,13 @@ impl ReferenceState {
     /// retry of a pop are then repeated.
     fn apply_arrival(&mut self, queue @ (topic, _): QueueKey, entry: &QueueEntry, is_torn: bool) {
         self.queues.entry(queue).or_default().push(entry.clone());
+        if topic == TRANS_CHECK_MAX_TIME_TOPIC {
+            for topic in TOPICS {
+                self.update(topic, entry.number, |delivery| {
+                    (delivery.least, delivery.is_abandoned) = (0, !is_torn);
+                });
+            }
+        }
         let Some(group) = popping_group_of(topic) else {
             return self.update(topic, entry.number, |delivery| {
                 delivery.arrived += 1;
@@ -454,12 +460,16 @@ fn popping_group_of(topic: Name) -> Option<Name> {
     group.or(POP_RETRIES.contains(&topic).then_some(POP_GROUP))
 }
 
+#[derive(Clone)]
 struct LoggedEvent {
     event: Event,
     /// What its step has appended.
     step: Range<u64>,
     is_torn: bool,
 }
+
+/// The events of a log that the master no longer continues.
+pub(super) struct Fork(Vec<LoggedEvent>);
 
 #[derive(Default)]
 pub(super) struct Model {
@@ -481,6 +491,25 @@ impl Model {
         });
     }
 
+    pub(super) fn fork(&self) -> Fork {
+        Fork(self.events.clone())
+    }
+
+    /// The log ended at `common`, and has got the records of the fork behind that.
+    /// [`Self::truncate`] must follow.
+    pub(super) fn switch_to(&mut self, fork: Fork, common: u64) {
+        self.truncate(common);
+        let mut own = std::mem::replace(&mut self.events, fork.0);
+        own.retain(|logged| {
+            logged.is_torn
+                && matches!(
+                    logged.event,
+                    Event::Configured(Setting::PasswordOfUser(_), _)
+                )
+        });
+        self.events.extend(own);
+    }
+
     /// Goes back to the state of a log that ends here. Returns the events that are affected, each
     /// with whether a part of its step remains.
     pub(super) fn truncate(&mut self, end: u64) -> Vec<(Event, bool)> {
@@ -494,7 +523,6 @@ impl Model {
                 Event::Arrived(_, entry) => entry.record.end <= end,
                 // Other brokers and `users.json` remember these without the log.
                 Event::Escaped(..) | Event::Configured(Setting::PasswordOfUser(_), _) => true,
-                Event::ClockSetBack(_) => true,
                 _ => logged.step.start < end,
             };
             logged.step = logged.step.start.min(end)..end;

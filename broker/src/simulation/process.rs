@@ -37,12 +37,18 @@ pub(super) const DELAY_LEVELS_MS: [i64; 3] = [1_000, 3_000, 8_000];
 /// With these, users are encrypted for the log.
 const CREDENTIALS: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-group"}"#;
 
+/// Only the operation that lets subscriptions expire takes so long.
+pub(super) const SUBSCRIPTION_TIMEOUT_MS: i64 = 24 * 3_600_000;
+
 /// How a group is configured.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mode {
     pub(super) has_slave: bool,
     pub(super) master_role: BrokerRole,
     pub(super) flush: FlushDiskType,
+    /// A master that has lost records syncs a new one before the next fault, as a busy one does.
+    pub(super) writes_at_once: bool,
+    pub(super) transaction_check_max: i32,
 }
 
 impl Mode {
@@ -160,13 +166,12 @@ fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
         recall_message_enable: true,
         enable_lmq: true,
         enable_multi_dispatch: true,
-        lite_subscription_check_timeout_mills: i64::MAX,
+        lite_subscription_check_timeout_mills: SUBSCRIPTION_TIMEOUT_MS,
         min_lite_ttl: 0,
         lite_ttl_check_interval: 1,
         transaction_time_out: 2_000,
         transaction_check_interval: 3_000,
-        // No history has so many rounds, so the broker never gives a transaction up.
-        transaction_check_max: 1_000,
+        transaction_check_max: mode.transaction_check_max,
         ..BrokerConfig::default()
     };
     BrokerSettings::new(config).unwrap()

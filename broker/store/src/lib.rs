@@ -85,7 +85,7 @@ pub use store::{
 };
 pub use sync::waiters::WatermarkWaiters;
 pub use timer::{
-    TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
-    TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress, TimerProgressFiles,
-    TimerRecordKind, UpstreamTimerFiles, synced_timer_progress, timer_dir,
+    ClockRollbacks, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
+    TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerIndexEntry, TimerProgress,
+    TimerProgressFiles, TimerRecordKind, UpstreamTimerFiles, synced_timer_progress, timer_dir,
 };

@@ -708,6 +708,7 @@ impl MessageStore {
     /// Waits until the log is synced up to `position`. Returns false if the store fails or the time
     /// is over.
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
+        runtime::blocking::debug_assert_may_block();
         let is_done = || {
             let is_done = self.flushed() >= position || self.poisoned.load(Ordering::Acquire);
             if !is_done {

@@ -22,13 +22,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-pub use progress::{TimerProgress, TimerProgressFiles, synced_timer_progress};
+pub use progress::{ClockRollbacks, TimerProgress, TimerProgressFiles, synced_timer_progress};
 pub use upstream::{TimerCheckpoint, TimerExportParams as TimerHandOver, UpstreamTimerFiles};
 
 use crate::commit_log::record::{StoredRecord, i32_at, i64_at, java_hash};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::fs::disk::read_full_at;
-use crate::fs::slot_file::replace_file;
 
 /// Messages wait in queue 0 of this topic (upstream `TimerMessageStore.TIMER_TOPIC`).
 pub const TIMER_TOPIC: &str = "rmq_sys_wheel_timer";
@@ -459,29 +458,6 @@ impl TimerIndex {
         }
         self.near_until = begin + BUCKET_MS;
         Ok(true)
-    }
-
-    /// Removes all units that are due before `until`. New units may be added there afterwards.
-    ///
-    /// # Errors
-    ///
-    /// If a file cannot be read, written or deleted.
-    pub fn remove_before(&mut self, until: i64) -> io::Result<()> {
-        self.delete_files_before(until)?;
-        self.from_ms = i64::MIN;
-        let Some(mut span) = self.spans.remove(&bucket_of(until)) else {
-            return Ok(());
-        };
-        let mut kept = Vec::new();
-        self.read(bucket_of(until), span.units, |unit| {
-            if unit.due_ms >= until {
-                kept.extend(unit.encode());
-            }
-        })?;
-        replace_file(&self.path(bucket_of(until)), &kept)?;
-        span.units = (kept.len() / UNIT) as u64;
-        self.spans.insert(bucket_of(until), span);
-        Ok(())
     }
 
     /// Removes units that are due before `until` from memory, because another broker delivered

@@ -13,11 +13,12 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{REQUEST_TIMEOUT, messages, remoting_client};
-use crate::session::{Session, bodies};
+use crate::session::{RETRY_PAUSE, Session, bodies};
 use crate::topology::group_name;
 
 /// Longer than any episode.
 const INVISIBLE_MS: &str = "600000";
+const LONG_POLL_MS: u64 = 15_000;
 const COMMIT: &str = "8";
 const ROLLBACK: &str = "12";
 const TIMER_DELAY_MS: i64 = 2_000;
@@ -31,13 +32,15 @@ pub(crate) enum Application {
     SendBack,
     RepeatDecisions,
     AnswerCheck,
+    LongPoll,
     PopInOrder,
     PopLiteTopic,
     ExpireLiteTopic,
 }
 
 impl Application {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
+        Self::LongPoll,
         Self::BatchAndLightQueue,
         Self::Recall,
         Self::RecreateTopic,
@@ -60,6 +63,7 @@ impl Application {
         tracing::info!("{} is {self:?}", session.name);
         let result = match self {
             Self::BatchAndLightQueue => batch_and_light_queue(&mut session).await,
+            Self::LongPoll => long_poll(&mut session).await,
             Self::Recall => recall(&mut session).await,
             Self::RecreateTopic => recreate_topic(&mut session).await,
             Self::Reconfigure => reconfigure(&mut session).await,
@@ -239,6 +243,40 @@ async fn answer_check(session: &mut Session) -> Result<()> {
     session.call(end).await?;
     session.expect_messages(&name, &["plain", "checked"]).await;
     Ok(())
+}
+
+/// A poll that has begun before a planned change, or after any fault, gets the next message at once.
+async fn long_poll(session: &mut Session) -> Result<()> {
+    session.update_topic("1", "").await?;
+    session.create_group(json!({})).await?;
+    if !session.clients.ledger.lock().expectations.keeps_commits {
+        session.await_repair().await?;
+    }
+    let pull = harness::pull_request(&session.name, &session.name, 0, 0, "*", LONG_POLL_MS);
+    let pop = (session.request(code::POP_MESSAGE))
+        .with_ext("maxMsgNums", "1")
+        .with_ext("initMode", "0")
+        .with_ext("invisibleTime", INVISIBLE_MS)
+        .with_ext("pollTime", LONG_POLL_MS.to_string());
+    let poll = fastrand::choice([pull, pop]).unwrap();
+    let (client, address) = (
+        remoting_client(session.clients.topology),
+        session.address.clone(),
+    );
+    let consumer = runtime::task::spawn(async move {
+        loop {
+            let poll = poll.clone().with_ext("bornTime", unix_ms().to_string());
+            let response = client.invoke(&address, poll, harness::TIMEOUT).await;
+            if response.is_ok_and(|response| response.is_success()) {
+                break;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    });
+
+    session.await_repair().await?;
+    session.send("awaited", &[]).await?;
+    Ok(timeout(REQUEST_TIMEOUT, consumer).await??)
 }
 
 async fn pop_in_order(session: &mut Session) -> Result<()> {

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use protocol::header::PullMessageResponseHeader;
 
 use crate::client::{Clients, consumer_group, message_id};
+use crate::cluster::CLIENT_IP;
 use crate::ledger::{
-    Ledger, MessageId, ORDERED_TOPIC, QUEUES, Queue, ResourceKind, SendOutcome, TOPIC,
-    message_group,
+    COMPACTED_TOPIC, Ledger, MessageId, ORDERED_TOPIC, QUEUES, Queue, ResourceKind, SendOutcome,
+    TOPIC, message_group,
 };
 use crate::topology::{Mode, group_name};
 
@@ -84,18 +86,61 @@ pub(crate) async fn settled_master(
     Ok(master.clone())
 }
 
+/// The member has every key of the compacted topic.
+pub(crate) async fn check_keys(clients: &Clients, group: u8, address: &str) -> Result<()> {
+    let (admin, expected) = (&clients.admin, clients.ledger.lock().group(group).keys);
+    if expected > 0 {
+        let (_, header) = admin.pull(address, COMPACTED_TOPIC, 0, 0, 1).await?;
+        let pull = admin.pull(address, COMPACTED_TOPIC, 0, header.min_offset, PULL_BATCH);
+        let keys = BTreeSet::from_iter(pull.await?.0.into_iter().map(|message| message.body));
+        ensure!(
+            keys.len() == expected,
+            "{address} has only the keys {keys:?}"
+        );
+    }
+    Ok(())
+}
+
 async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<ReplicaContent> {
     let (admin, mut content) = (&clients.admin, ReplicaContent::default());
+    check_keys(clients, group, address).await?;
+    let expired = |header: &PullMessageResponseHeader| {
+        if clients.topology.expires_files {
+            header.min_offset as usize
+        } else {
+            0
+        }
+    };
     for (topic, queue_id) in QUEUES {
         let queue = content.queues.entry((topic, queue_id)).or_default();
         loop {
             let pull = admin.pull(address, topic, queue_id, queue.len() as i64, PULL_BATCH);
-            let (messages, header) = pull.await?;
+            let (messages, mut header) = pull.await?;
+            // A file goes a moment before its queue entries.
+            if let Some(first) = messages.first() {
+                header.min_offset = first.queue_offset;
+            }
+            if expired(&header) > queue.len() {
+                let mut ledger = clients.ledger.lock();
+                let audited =
+                    ledger.group(group).audited[&(topic, queue_id)].get(..expired(&header));
+                *queue = audited.context("a new message has expired")?.to_vec();
+                continue;
+            }
             for message in &messages {
                 assert_eq!(
                     message.queue_offset,
                     queue.len() as i64,
                     "a queue has a gap"
+                );
+                assert!(
+                    message
+                        .born_host
+                        .to_string()
+                        .starts_with(&CLIENT_IP.to_string())
+                        || clients.topology.escapes(),
+                    "a message has another sender: {}",
+                    message.born_host
                 );
                 queue.push(message_id(&message.body));
             }
@@ -129,8 +174,10 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
         .flatten()
         .filter(|(_, row)| row["mode"] == "POP");
     for topic in topics.keys().filter(|name| name.starts_with("name-")) {
-        let (messages, _) = admin.pull(address, topic, 0, 0, PULL_BATCH).await?;
-        content.topic_sizes.insert(topic.clone(), messages.len());
+        let (messages, header) = admin.pull(address, topic, 0, 0, PULL_BATCH).await?;
+        content
+            .topic_sizes
+            .insert(topic.clone(), expired(&header) + messages.len());
     }
     content.resources = (topics.into_keys().map(|name| (ResourceKind::Topic, name)))
         .chain(groups.map(|name| (ResourceKind::ConsumerGroup, name)))
@@ -169,6 +216,8 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
             let sizes = [&other.topic_sizes, &last.topic_sizes];
             ensure!(sizes[0] == sizes[1], "topics differ in size: {sizes:?}");
         }
+        let committed = clients.ledger.lock().group(group).committed_offset;
+        ensure!(last.offset >= committed, "a commit to a slave is lost");
         contents.push(last);
     }
     let mut ledger = clients.ledger.lock();
@@ -238,7 +287,14 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
 
 fn check_group(ledger: &mut Ledger, group: u8, content: ReplicaContent) {
     let may_lose_unacknowledged = ledger.expectations.may_lose_unacknowledged;
+    let may_lose_audited = ledger.expectations.may_lose_audited;
     let known = ledger.group(group);
+    for (queue, ids) in &known.audited {
+        assert!(
+            content.queues[queue].starts_with(ids) || may_lose_audited,
+            "a message that all members had is lost: {queue:?}"
+        );
+    }
     for ((queue, offset), id) in std::mem::take(&mut known.delivered) {
         assert!(
             content.queues[&queue].get(offset) == Some(&id) || may_lose_unacknowledged,
@@ -255,5 +311,6 @@ fn check_group(ledger: &mut Ledger, group: u8, content: ReplicaContent) {
             "a change has succeeded without effect: {resource:?}, created: {exists}"
         );
     }
+    known.committed_offset = None;
     (known.audited, known.audited_offset) = (content.queues, content.offset);
 }

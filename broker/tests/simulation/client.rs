@@ -18,7 +18,6 @@ use crate::topology::{NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, grou
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const SEND_ATTEMPTS: usize = 3;
 const ROUTE_LIFETIME_MS: u64 = 30_000;
-const LOCK_LIFETIME_MS: u64 = 60_000;
 /// Enough for a history to fill some files of the log, and so to need snapshots of the state.
 const MAX_PADDING: usize = 2_000;
 pub(crate) const POLL_MS: u64 = 1_000;
@@ -40,8 +39,12 @@ pub(crate) fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
 }
 
 pub(crate) fn remoting_client(topology: Topology) -> RemotingClient {
+    client_of(USER, topology)
+}
+
+fn client_of(user: &str, topology: Topology) -> RemotingClient {
     let credentials = Credentials {
-        access_key: USER.to_owned(),
+        access_key: user.to_owned(),
         secret_key: PASSWORD.to_owned(),
         security_token: None,
     };
@@ -86,7 +89,11 @@ impl Clients {
     }
 
     /// The response to a consumer, if it is a success.
-    async fn call(&self, target: &Target, request: RemotingCommand) -> Option<RemotingCommand> {
+    pub(crate) async fn call(
+        &self,
+        target: &Target,
+        request: RemotingCommand,
+    ) -> Option<RemotingCommand> {
         let response = (self.consumer).invoke(&target.address, request, REQUEST_TIMEOUT);
         response.await.ok().filter(RemotingCommand::is_success)
     }
@@ -162,6 +169,25 @@ impl Clients {
         Some(outcome)
     }
 
+    /// A user without permissions gets none from the broker that forwards for it.
+    pub(crate) async fn send_unauthorized(&self, target: &Target) {
+        let known = self.ledger.lock().group(target.group).resources.clone();
+        let users = known.keys().filter(|(kind, _)| *kind == ResourceKind::User);
+        if let Some((_, user)) = fastrand::choice(Vec::from_iter(users))
+            && self.topology.authenticates
+        {
+            let (client, send) = (
+                client_of(user, self.topology),
+                send_request(TOPIC, 0, 2, "", b"x"),
+            );
+            let response = client.invoke(&target.address, send, REQUEST_TIMEOUT).await;
+            assert!(
+                !response.is_ok_and(|r| r.is_success()),
+                "{user} may send at {target:?}"
+            );
+        }
+    }
+
     /// Asks for a planned change to this member.
     pub(crate) async fn promote(&self, target: &Target) -> anyhow::Result<()> {
         let (admin, name) = (&self.admin, group_name(target.group));
@@ -227,7 +253,8 @@ impl Clients {
         target: &Target,
         properties: &str,
     ) -> Option<(MessageId, RemotingCommand)> {
-        let id = (self.ledger.lock()).begin_send(Some(target.group), (TOPIC, 0), None);
+        let group = Some(target.group).filter(|_| !self.topology.escapes());
+        let id = (self.ledger.lock()).begin_send(group, (TOPIC, 0), None);
         let is_half = properties.starts_with("TRAN_MSG");
         let message = Self::message(id, (TOPIC, 0), properties)
             .with_ext("f", if is_half { "4" } else { "0" });
@@ -334,7 +361,12 @@ impl Clients {
         let offset = self.audited_end(target.group);
         let (address, group) = (&target.address, consumer_group(target.group));
         let commit = (self.admin).update_consumer_offset(address, &group, TOPIC, 0, offset);
-        let _ = commit.await;
+        if commit.await.is_ok() {
+            let mut ledger = self.ledger.lock();
+            if ledger.expectations.keeps_commits_at.contains(address) {
+                ledger.group(target.group).committed_offset = Some(offset);
+            }
+        }
     }
 
     /// Commits the first offset of a new consumer group, and reads it back.
@@ -379,39 +411,6 @@ impl Clients {
             assert!(
                 end >= audited || self.ledger.lock().expectations.may_lose_unacknowledged,
                 "the end of a queue has gone back: {end} instead of {audited} at {address}"
-            );
-        }
-    }
-
-    async fn is_lock_granted(&self, target: &Target, group: &str, client: &str) -> bool {
-        let body = serde_json::json!({
-            "clientId": client,
-            "consumerGroup": group,
-            "mqSet": [{"brokerName": group_name(target.group), "queueId": 0, "topic": TOPIC}],
-        });
-        let lock = RemotingCommand::request(code::LOCK_BATCH_MQ).with_body(body.to_string());
-        let response = self.call(target, lock).await;
-        response.is_some_and(|r| !json::parse(&r.body).unwrap()["lockOKMQSet"][0].is_null())
-    }
-
-    /// An ordered consumer of a new group locks its queue, and another one tries an older lock.
-    pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
-        let (locks, asked_at_ms) = (
-            self.ledger.lock().group(target.group).locks.clone(),
-            now_ms(),
-        );
-        if self.is_lock_granted(target, &group, "owner").await {
-            tracing::info!("the lock of {group} is granted");
-            let mut ledger = self.ledger.lock();
-            if !ledger.expectations.may_lose_state {
-                ledger.group(target.group).locks.insert(group, asked_at_ms);
-            }
-        }
-        if let Some((group, locked_at_ms)) = fastrand::choice(locks) {
-            assert!(
-                !self.is_lock_granted(target, &group, "rival").await
-                    || now_ms() >= locked_at_ms + LOCK_LIFETIME_MS,
-                "two consumers have the lock of one queue: {group}"
             );
         }
     }

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use backup::{BackupRepository, BackupSourceStore};
 use broker::Broker;
+use broker_core::node::role::ReplicaRole;
 use futures::FutureExt as _;
 use harness::{Volume, simulation};
 use namesrv::NameServer;
@@ -24,7 +26,7 @@ use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 /// A message between two hosts takes about one step.
 pub(crate) const TICK_MS: u64 = 10;
 pub(crate) const SYNC_LATENCY_MS: u64 = 2;
-const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
+pub(crate) const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
 
 #[derive(Default)]
 pub(crate) struct SkewedClock(AtomicI64);
@@ -64,6 +66,8 @@ pub(crate) enum LinkFault {
     /// The same for one direction.
     StallOneWay,
     LatencyMs(u64),
+    /// Each connection carries so many bytes per ms, so that a record arrives in parts.
+    Bandwidth(usize),
     /// Connections end, and the first server can open no new ones.
     Reject,
 }
@@ -175,6 +179,20 @@ impl Cluster {
         members.into_iter().filter_map(claim).max()
     }
 
+    /// The role of each broker that runs, with its term.
+    pub(crate) fn roles(&self) -> BTreeMap<ServerId, (ReplicaRole, u64)> {
+        let role = |id| {
+            let server = self.running(id).filter(|s| s.paused_at_ms.is_none())?;
+            let role = server.broker.get()?.state.node.role.current();
+            Some((id, (role.role, role.term)))
+        };
+        self.topology
+            .brokers()
+            .into_iter()
+            .filter_map(role)
+            .collect()
+    }
+
     /// What `/readyz` of a running broker says.
     pub(crate) fn readiness(&mut self, id: ServerId) -> Option<Result<(), String>> {
         let server = self.running(id)?;
@@ -266,33 +284,32 @@ impl Cluster {
         self.update_links();
     }
 
-    /// Backs up a broker that has ended, and restores it to an empty volume.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "the simulation stands still meanwhile"
-    )]
-    pub(crate) fn restore_backup(&mut self, id: ServerId) {
-        let member = (self.topology.mode == Mode::DLedger).then(|| format!("n{}", id.ordinal()));
+    pub(crate) fn back_up(&mut self, id: ServerId) {
         let now_ms = self.sim.since_epoch().as_millis() as i64;
-        let volume = &mut self.server(id).volume;
-        let mut restore = async || {
-            let directory = tempfile::tempdir()?;
-            let repository = BackupRepository::create(directory.path().to_str().unwrap())?;
-            let mut source = BackupSourceStore::new(volume.root.clone(), None);
-            source.back_up(&repository, now_ms).await?;
-            volume.clear();
-            backup::restore(&repository, &volume.root, None, member.as_deref()).await?;
-            anyhow::Ok(())
-        };
-        // Its own thread keeps it from drawing the history's random numbers.
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                let runtime = tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build();
-                runtime.unwrap().block_on(restore()).unwrap();
-            });
+        let root = &self.server(id).volume.root;
+        with_backups(root, async |repository| {
+            let mut source = BackupSourceStore::new(root.clone(), None);
+            source.back_up(repository, now_ms).await.unwrap();
         });
+    }
+
+    pub(crate) fn restore_backup(&mut self, id: ServerId) {
+        self.kill(id);
+        let member = (self.topology.mode == Mode::DLedger).then(|| format!("n{}", id.ordinal()));
+        let volume = &mut self.server(id).volume;
+        volume.clear();
+        with_backups(&volume.root, async |repository| {
+            backup::restore(repository, &volume.root, None, member.as_deref())
+                .await
+                .unwrap();
+        });
+        fs::remove_dir_all(volume.root.with_added_extension("backups")).unwrap();
+    }
+
+    /// Where the last log file of a running broker begins.
+    pub(crate) fn last_file(&self, id: ServerId) -> u64 {
+        let store = &self.running(id).unwrap().broker.get().unwrap().state.store;
+        store.written() - store.written() % store.segment_size()
     }
 
     /// Adds a machine, and returns its address.
@@ -338,7 +355,7 @@ impl Cluster {
                 LinkFault::LatencyMs(ms) => {
                     (self.sim).set_link_latency(from, to, Duration::from_millis(ms));
                 }
-                LinkFault::Reject => {}
+                LinkFault::Reject | LinkFault::Bandwidth(_) => {}
             }
         }
         for server in self.servers.values() {
@@ -349,6 +366,14 @@ impl Cluster {
                 let is_rejected =
                     |ip: &IpAddr| (self.link_faults).contains(&(server.ip, *ip, LinkFault::Reject));
                 running.process.reject(peers.filter(is_rejected).collect());
+                let limits = self
+                    .link_faults
+                    .iter()
+                    .filter_map(|&(from, to, fault)| match fault {
+                        LinkFault::Bandwidth(limit) if from == server.ip => Some((to, limit)),
+                        _ => None,
+                    });
+                running.process.limit_bandwidth(limits.collect());
             }
         }
         for &(from, to) in &self.stalled {
@@ -359,4 +384,23 @@ impl Cluster {
         }
         self.stalled = stalled;
     }
+}
+
+/// Runs `work` on a thread of its own, so that it does not draw the history's random numbers.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the simulation stands still meanwhile"
+)]
+fn with_backups(root: &Path, work: impl AsyncFnOnce(&BackupRepository) + Send) {
+    let directory = std::path::absolute(root.with_added_extension("backups")).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            fs::create_dir_all(&directory).unwrap();
+            let repository = BackupRepository::create(directory.to_str().unwrap()).unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
+            runtime.unwrap().block_on(work(&repository));
+        });
+    });
 }

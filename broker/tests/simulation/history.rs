@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use broker_core::node::role::ReplicaRole;
 use fastrand::Rng;
 use runtime::task::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::applications::Application;
 use crate::audit::{audit, settled_master};
 use crate::client::{Clients, Target, consumer_group};
 use crate::cluster::{Cluster, SYNC_LATENCY_MS, TICK_MS};
-use crate::faults::{Episode, EpisodeGenerator, Fault};
+use crate::faults::{Episode, Fault};
+use crate::generator::EpisodeGenerator;
 use crate::ledger::{Expectations, ORDERED_TOPIC, SendOutcome, THROTTLED_TOPIC, TOPIC};
 use crate::session::Session;
 use crate::topology::{MemberIds, Mode, ServerId, Topology, group_name};
@@ -34,6 +37,8 @@ const BACKLOG_MS: u64 = 1_000;
 /// An elected group takes sends this long after the last fault, or after a single kill.
 pub(crate) const RECOVERY_LIMIT_MS: u64 = 10_000;
 const KILL_RECOVERY_LIMIT_MS: u64 = 3_500;
+/// An election ends within this time, and a leader notices that it has lost its majority.
+const ELECTION_LIMIT_MS: u64 = 5_000;
 /// All servers agree within this time, which includes the grace period of one that stops.
 const SETTLE_LIMIT_MS: u64 = 65_000;
 
@@ -45,6 +50,9 @@ pub(crate) fn run(seed: u64) {
     while episodes < MIN_EPISODES || history.workload.operations < MIN_OPERATIONS || needs_election
     {
         let group = rng.u8(..topology.groups);
+        if topology.expires_files {
+            crate::retention::expire_files(&mut history, group, &mut rng);
+        }
         let master = history.master(group);
         let mut generator = EpisodeGenerator {
             rng: &mut rng,
@@ -72,6 +80,7 @@ pub(crate) struct History {
     last_fault_ms: u64,
     /// Servers that end are started again.
     restarts_servers: bool,
+    ordered_consumers: Vec<JoinHandle<()>>,
 }
 
 impl History {
@@ -85,6 +94,7 @@ impl History {
             rng: Rng::with_seed(seed),
             last_fault_ms: 0,
             restarts_servers: false,
+            ordered_consumers: Vec::new(),
         };
         let mut servers = topology.servers();
         history.rng.shuffle(&mut servers);
@@ -152,7 +162,9 @@ impl History {
             };
             if self.rng.u64(..interval_ms) < TICK_MS {
                 let mut brokers = self.cluster.topology.brokers();
-                brokers.retain(|id| calm_ms < DRAIN_MS || !self.cluster.is_stopping(*id));
+                let stays =
+                    |id| self.cluster.running(id).is_some() && !self.cluster.is_stopping(id);
+                brokers.retain(|id| calm_ms < DRAIN_MS || stays(*id));
                 self.workload.draw(&self.cluster, &brokers, &mut self.rng);
             }
             self.step();
@@ -256,10 +268,17 @@ impl History {
         self.restarts_servers = false;
         self.last_fault_ms = self.cluster.now_ms() + BUSY_MS;
         self.workload.clients.ledger.lock().expectations = self.expectations(episode);
+        let masters =
+            Vec::from_iter((0..topology.groups).filter_map(|group| self.cluster.master(group)));
+        self.begin_ordered_consumers(episode);
         self.load(BUSY_MS);
         for fault in &episode.0 {
             self.apply(fault);
         }
+        if !episode.has_gray_failure() {
+            self.check_single_leader();
+        }
+        self.check_locks();
         if episode.is_planned() {
             for _ in 0..PLANNED_CHANGE_MS / PROBE_INTERVAL_MS {
                 self.probe(topology.brokers());
@@ -284,8 +303,84 @@ impl History {
         if topology.mode.elects_master() {
             self.await_exits();
             self.check_forwarding();
+            self.check_routes();
         }
         self.settle();
+        self.check_locks();
+        self.finish_operations();
+        for before @ (_, master) in masters {
+            let after = self.cluster.master(master.group().unwrap());
+            assert!(
+                after == Some(before) || !episode.spares(master, topology),
+                "a healthy master is replaced: {before:?} by {after:?}"
+            );
+        }
+        if let Some(id) = episode.only_promotes() {
+            assert_eq!(
+                self.master(id.group().unwrap()),
+                id,
+                "a promotion has failed"
+            );
+        }
+    }
+
+    /// The masters of groups that elect them.
+    fn elected_masters(&self) -> Vec<ServerId> {
+        let topology = self.cluster.topology;
+        let groups = (0..topology.groups).filter(|_| topology.mode.elects_master());
+        groups
+            .filter_map(|group| Some(self.cluster.master(group)?.1))
+            .collect()
+    }
+
+    fn begin_ordered_consumers(&mut self, episode: &Episode) {
+        if episode.swaps_addresses() {
+            return self
+                .ordered_consumers
+                .drain(..)
+                .for_each(|task| task.abort());
+        }
+        for id in self.elected_masters() {
+            self.workload.start(&self.cluster, id, Operation::KeepLock);
+            self.ordered_consumers.extend(self.workload.detach_last());
+        }
+    }
+
+    fn check_locks(&mut self) {
+        for id in self.elected_masters() {
+            self.workload
+                .start(&self.cluster, id, Operation::CheckLocks);
+        }
+    }
+
+    /// A Raft leader that was replaced steps down, even if it hears nobody.
+    fn check_single_leader(&mut self) {
+        let deadline_ms = self.cluster.now_ms() + ELECTION_LIMIT_MS;
+        while self.cluster.topology.mode == Mode::DLedger
+            && let Some((id, _)) = (self.cluster.roles().into_iter()).find(|(id, (role, _))| {
+                *role == ReplicaRole::Master && !self.elected_masters().contains(id)
+            })
+        {
+            assert!(
+                self.cluster.now_ms() < deadline_ms,
+                "{id:?} does not step down"
+            );
+            self.load(PROBE_INTERVAL_MS);
+        }
+    }
+
+    /// Every name server has a master for each group.
+    fn check_routes(&mut self) {
+        self.eventually(RECOVERY_LIMIT_MS, |clients, groups| async move {
+            for name_server in clients.topology.name_servers() {
+                let masters = clients.masters(name_server).await.unwrap_or_default();
+                ensure!(
+                    masters.len() == groups.len(),
+                    "{name_server:?} has only {masters:?}"
+                );
+            }
+            Ok(())
+        });
     }
 
     fn expectations(&self, episode: &Episode) -> Expectations {
@@ -297,9 +392,16 @@ impl History {
             may_lose_unacknowledged: episode.is_blackout(topology),
             may_show_older_offsets: episode.is_blackout(topology)
                 || episode.cuts_power() && !topology.mode.elects_master(),
+            may_lose_audited: episode.cuts_power(),
             keeps_commits: episode.is_planned(),
             ..Expectations::default()
         };
+        if episode.restores_older_backup() {
+            (
+                expectations.may_lose_unconfirmed,
+                expectations.may_lose_state,
+            ) = (true, true);
+        }
         expectations.may_lose_unacknowledged |= expectations.may_lose_state;
         if !topology.mode.elects_master()
             && !episode.is_blackout(topology)
@@ -314,6 +416,19 @@ impl History {
         if topology.mode.elects_master() && episode.is_planned() {
             expectations.sends_succeed_ms =
                 self.cluster.now_ms()..self.last_fault_ms + PLANNED_CHANGE_MS;
+        }
+        // The first keyed send to a topic asks a name server for the other groups.
+        if episode.only_ends_name_servers()
+            && topology
+                .name_servers()
+                .iter()
+                .any(|id| !victims.contains(id))
+        {
+            expectations.sends_succeed_ms = self.cluster.now_ms()..u64::MAX;
+        }
+        if !topology.mode.elects_master() && episode.only_ends_fixed_master() {
+            let slaves = topology.brokers().into_iter().filter(|id| id.ordinal() > 0);
+            expectations.keeps_commits_at = slaves.map(|id| self.cluster.address(id)).collect();
         }
         if topology.mode.elects_master() && episode.keeps_routes() {
             let spared = topology.name_servers().into_iter();
@@ -399,7 +514,11 @@ impl History {
     }
 
     fn probe(&mut self, brokers: Vec<ServerId>) {
-        for id in brokers {
+        let forwards = self.cluster.topology.mode.elects_master();
+        for id in brokers
+            .into_iter()
+            .filter(|id| forwards || id.ordinal() == 0)
+        {
             self.workload.start(&self.cluster, id, Operation::Send);
         }
         self.load(PROBE_INTERVAL_MS);
@@ -438,7 +557,10 @@ impl History {
             if let Fault::ReplaceMachine(id) = *fault
                 && episode.may_destroy_only_copy()
                 && topology.mode.has_controller()
-                && topology.member_ids == MemberIds::Unset
+                && matches!(
+                    (topology.member_ids, id.ordinal()),
+                    (MemberIds::Unset, _) | (MemberIds::FromZero, 0)
+                )
             {
                 self.give_up_former_member(id);
             }
@@ -461,8 +583,8 @@ impl History {
         });
     }
 
-    /// Without `brokerId`, the controller cannot know that this member replaces one that it waits
-    /// for. A person then does what the status says.
+    /// Without a `brokerId` above 0, the controller cannot know that this member replaces one that it
+    /// waits for. A person then does what the status says.
     fn give_up_former_member(&mut self, id: ServerId) {
         self.load(RECOVERY_LIMIT_MS / 2);
         if let Some(Err(why)) = self.cluster.readiness(id)
@@ -485,7 +607,15 @@ impl History {
         let cluster = &mut self.cluster;
         match *fault {
             Fault::WaitMs(ms) => return self.load(ms),
-            Fault::IdleMs(ms) => return self.idle(ms),
+            Fault::IdleMs(ms) => self.idle(ms),
+            Fault::AwaitRoleChange => {
+                let (roles, deadline_ms) =
+                    (cluster.roles(), cluster.now_ms() + ELECTION_LIMIT_MS / 2);
+                while self.cluster.roles() == roles && self.cluster.now_ms() < deadline_ms {
+                    self.load(TICK_MS);
+                }
+                return;
+            }
             Fault::AwaitExits => self.await_exits(),
             Fault::TakeSnapshot(id) => cluster.server(id).volume.take_snapshot(),
             Fault::RestoreSnapshot(id) => {
@@ -497,8 +627,10 @@ impl History {
                     volume.cut_power(0);
                 }
             }
+            Fault::BackUp(id) => cluster.back_up(id),
             Fault::RestoreBackup(id) => cluster.restore_backup(id),
             Fault::Promote(id) => self.workload.start(cluster, id, Operation::Promote),
+            Fault::Stop(id) if cluster.is_stopping(id) || cluster.running(id).is_none() => return,
             Fault::Stop(id) => cluster.running(id).iter().for_each(|s| s.sigterm.cancel()),
             Fault::Pause(id) => cluster.pause(id),
             Fault::SkewClock(id, ms) => cluster.server(id).clock.set_skew_ms(ms),

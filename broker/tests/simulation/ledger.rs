@@ -14,6 +14,7 @@ pub(crate) const TOPIC: &str = "orders";
 pub(crate) const THROTTLED_TOPIC: &str = "throttled";
 /// A FIFO topic, whose message groups are placed over the queues of all broker groups.
 pub(crate) const ORDERED_TOPIC: &str = "ordered";
+pub(crate) const COMPACTED_TOPIC: &str = "compacted";
 pub(crate) const QUEUES: [Queue; 5] = [
     (TOPIC, 0),
     (TOPIC, 1),
@@ -69,10 +70,16 @@ pub(crate) struct GroupLedger {
     pub(crate) audited: BTreeMap<Queue, Vec<MessageId>>,
     /// The same for the offset of the consumer group, which only grows.
     pub(crate) audited_offset: Option<i64>,
+    /// What the next audit must find at least.
+    pub(crate) committed_offset: Option<i64>,
+    /// The number of keys in the compacted topic.
+    pub(crate) keys: usize,
     /// Whether the last change has created or deleted it. It is missing if that is unknown.
     pub(crate) resources: BTreeMap<(ResourceKind, String), bool>,
-    /// When the lock of each consumer group's queue was asked for, if it was granted.
+    /// Until when the owner of each consumer group's queue has its lock.
     pub(crate) locks: BTreeMap<String, u64>,
+    /// Consumer groups that have unlocked their queue.
+    pub(crate) unlocked: Vec<String>,
     /// Popped messages whose acknowledgement has succeeded, and when.
     pub(crate) consumed: BTreeMap<MessageId, u64>,
 }
@@ -86,10 +93,14 @@ pub(crate) struct Expectations {
     pub(crate) may_lose_state: bool,
     /// Messages may be lost that were shown to consumers, but not acknowledged to producers yet.
     pub(crate) may_lose_unacknowledged: bool,
+    /// The same for messages that all members had, but perhaps not on their disks.
+    pub(crate) may_lose_audited: bool,
     /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
     pub(crate) may_show_older_offsets: bool,
     /// Offsets stay from their commit on, and not only from the next record of the state log.
     pub(crate) keeps_commits: bool,
+    /// The same for commits to these slaves, while their master with a fixed role is away.
+    pub(crate) keeps_commits_at: Vec<String>,
     /// Sends that begin in this time must succeed.
     pub(crate) sends_succeed_ms: std::ops::Range<u64>,
     /// Name servers whose routes must have a master all the time.

@@ -1,14 +1,13 @@
-//! A slave must delete files long before its master, and the oldest one has a message that waits,
-//! and the only one of a key.
+//! Retention and compaction.
 
 use anyhow::ensure;
 use fastrand::Rng;
 use harness::send_request;
 
-use crate::audit::settled_master;
-use crate::client::{Target, message_id};
+use crate::audit::{check_keys, settled_master};
+use crate::client::{Clients, Target, message_id};
 use crate::history::History;
-use crate::ledger::TOPIC;
+use crate::ledger::{COMPACTED_TOPIC, TOPIC};
 use crate::topology::{Mode, Topology};
 
 const MODES: [Mode; 4] = [
@@ -19,7 +18,6 @@ const MODES: [Mode; 4] = [
 ];
 /// Both wait for longer than it takes to fill the disk.
 const DELAYS: [&str; 2] = ["TIMER_DELAY_SEC\u{1}120\u{2}", "DELAY\u{1}6\u{2}"];
-const COMPACTED_TOPIC: &str = "compacted";
 const DELAY_MS: u64 = 120_000;
 /// Each file takes 1 % of the disk, of which other files have left less than that many.
 const FILES: usize = 26;
@@ -29,6 +27,49 @@ const BODY: [u8; 3_400] = [b'0'; 3_400];
 /// Retention looks at the disk every 10 s, and needs several looks for a file.
 const STALL_LIMIT_MS: u64 = 45_000;
 
+/// Adds a key to the compacted topic and fills the log file. After an audit, the full files expire
+/// on most members.
+pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
+    let (clients, master) = (history.workload.clients.clone(), history.master(group));
+    let address = history.cluster.address(master);
+    history.cluster.block_on(async move {
+        add_key(&clients, group, &address).await;
+        assert!(clients.create_topic(&address, "filler", "").await);
+        let send = |_| (clients.admin).call(&address, send_request("filler", 0, 2, "", &BODY));
+        futures::future::try_join_all((0..MESSAGES_PER_FILE).map(send))
+            .await
+            .unwrap();
+    });
+    let end = history.cluster.last_file(master);
+    history.settle();
+    for id in history.cluster.topology.members(group) {
+        if rng.u8(..4) > 0 {
+            history.cluster.server(id).volume.age_log_before(end);
+        }
+    }
+}
+
+async fn add_key(clients: &Clients, group: u8, address: &str) {
+    let key = clients.ledger.lock().group(group).keys.to_string();
+    assert!(
+        key != "0"
+            || clients
+                .create_topic(address, COMPACTED_TOPIC, "+cleanup.policy=COMPACTION")
+                .await
+    );
+    let keyed = send_request(
+        COMPACTED_TOPIC,
+        0,
+        2,
+        &format!("KEYS\u{1}{key}\u{2}"),
+        key.as_bytes(),
+    );
+    clients.admin.call(address, keyed).await.unwrap();
+    clients.ledger.lock().group(group).keys += 1;
+}
+
+/// A slave must delete files long before its master, and the oldest one has a message that waits,
+/// and the only one of a key.
 pub(crate) fn run(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let topology = Topology::of(MODES[seed as usize % MODES.len()]);
@@ -49,10 +90,7 @@ pub(crate) fn run(seed: u64) {
     );
     let (target, delay) = (Target { group: 0, address }, rng.choice(DELAYS).unwrap());
     let send = async move {
-        let (address, policy) = (&target.address, "+cleanup.policy=COMPACTION");
-        assert!(clients.create_topic(address, COMPACTED_TOPIC, policy).await);
-        let keyed = send_request(COMPACTED_TOPIC, 0, 2, "KEYS\u{1}key\u{2}", b"value");
-        clients.admin.call(address, keyed).await.unwrap();
+        add_key(&clients, 0, &target.address).await;
         clients.send_deferred(&target, delay).await.unwrap().0
     };
     let waiting = history.cluster.block_on(send);
@@ -97,12 +135,7 @@ pub(crate) fn run(seed: u64) {
                 copies == 1,
                 "{address} has the waiting message {copies} times"
             );
-            let first = clients
-                .admin
-                .min_offset(address, COMPACTED_TOPIC, 0)
-                .await?;
-            let values = clients.admin.pull(address, COMPACTED_TOPIC, 0, first, 1);
-            ensure!(!values.await?.0.is_empty(), "{address} has lost a key");
+            check_keys(&clients, 0, address).await?;
         }
         Ok(())
     });

@@ -61,7 +61,7 @@ fn an_empty_member_sends_no_message_group_to_a_wrong_queue() {
 
 #[test]
 fn a_master_whose_clock_is_behind_repeats_no_timer_message() {
-    run_seeds(selected_seeds(0..1), |seed| {
+    run_seeds(selected_seeds(0..2), |seed| {
         let (mut history, master, slave) = start(Mode::DLedger, seed);
         repeat(
             &mut history,
@@ -70,10 +70,23 @@ fn a_master_whose_clock_is_behind_repeats_no_timer_message() {
         );
         history.run_episode(&Episode(vec![
             Fault::IdleMs(2_000),
-            Fault::SkewClock(slave, -6_000),
+            Fault::SkewClock(slave, [-6_000, -600_000][seed as usize % 2]),
             Fault::Promote(slave),
             Fault::IdleMs(1_000),
             Fault::Promote(master),
+        ]));
+    });
+}
+
+#[test]
+fn an_empty_synchronous_master_waits_for_a_slave_that_is_not_registered() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedSync, seed);
+        history.run_episode(&Episode(vec![
+            Fault::Kill(slave),
+            Fault::EmptyVolume(master),
+            Fault::Recover(master),
+            Fault::WaitMs(5_000),
         ]));
     });
 }

@@ -15,7 +15,7 @@ use crate::audit::settled_master;
 use crate::client::Clients;
 use crate::topology::group_name;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(300);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// The addresses of each group's members, once the faults of the episode are repaired.
 pub(crate) type SettledGroups = Option<Vec<Vec<String>>>;

@@ -38,6 +38,10 @@ impl Mode {
         )
     }
 
+    pub(crate) fn has_fixed_slaves(self) -> bool {
+        matches!(self, Self::FixedAsync | Self::FixedSync)
+    }
+
     pub(crate) fn requires_two_copies(self) -> bool {
         matches!(self, Self::FailoverRequired | Self::DLedger)
     }
@@ -103,6 +107,8 @@ pub(crate) struct Topology {
     /// `enableSlaveActingMaster`.
     pub(crate) slave_acts: bool,
     pub(crate) authenticates: bool,
+    /// During each episode, retention deletes the log files of the earlier ones.
+    pub(crate) expires_files: bool,
 }
 
 impl Topology {
@@ -123,6 +129,7 @@ impl Topology {
             cleans_forcibly: true,
             slave_acts: false,
             authenticates: false,
+            expires_files: false,
         }
     }
 
@@ -138,19 +145,26 @@ impl Topology {
             10 => Mode::FixedAsync,
             _ => Mode::Unreplicated,
         };
-        let has_third = mode.has_controller() && rng.u8(..3) == 0;
+        let has_third = (mode.has_controller() || mode.has_fixed_slaves()) && rng.bool();
+        let slave_acts = mode.has_fixed_slaves() && rng.bool();
         Self {
             mode,
-            groups: 1 + u8::from(rng.u8(..4) == 0),
+            groups: 1 + u8::from(rng.u8(..4) == 0 || slave_acts && rng.bool()),
             replicas: Self::of(mode).replicas + u8::from(has_third),
             member_ids: rng.choice([FromOne, FromOne, FromZero, Unset]).unwrap(),
             sync_flush_timeout_ms: rng.choice([None, None, Some(5_000), Some(1_500)]).unwrap(),
             slave_timeout_ms: rng.choice([3_000, 1_500]).unwrap(),
             slave_acks_after_flush: mode == Mode::FailoverRequired && rng.bool(),
             cleans_forcibly: false,
-            slave_acts: matches!(mode, Mode::FixedAsync | Mode::FixedSync) && rng.bool(),
+            slave_acts,
             authenticates: rng.u8(..4) == 0,
+            expires_files: seed % 5 == 4,
         }
+    }
+
+    /// `enableRemoteEscape`: an acting slave sends due messages to the other group.
+    pub(crate) fn escapes(self) -> bool {
+        self.slave_acts && self.groups > 1
     }
 
     /// Whether a group takes sends without any one of its members.
@@ -217,6 +231,8 @@ impl Topology {
             clean_file_forcibly_enable: self.cleans_forcibly,
             slave_timeout: self.slave_timeout_ms,
             enable_slave_acting_master: self.slave_acts,
+            enable_remote_escape: self.escapes(),
+            total_replicas: self.replicas.into(),
             min_lite_ttl: 0,
             lite_ttl_check_interval: 3_000,
             enable_lmq: true,
@@ -235,6 +251,10 @@ impl Topology {
         if let Some(timeout) = self.sync_flush_timeout_ms {
             properties += &format!(" flushDiskType=SYNC_FLUSH syncFlushTimeout={timeout}");
         }
+        if self.expires_files {
+            let hours = Vec::from_iter((0..24).map(|hour| format!("{hour:02}"))).join(";");
+            properties += &format!(" cleanResourceInterval=1000 deleteWhen={hours}");
+        }
         let text = properties.replace(' ', "\n");
         config.apply_file(root, text.as_bytes()).unwrap();
         BrokerSettings::new(config).unwrap()
@@ -249,10 +269,9 @@ impl Topology {
                 MemberIds::Unset => -1,
             };
             format!(
-                "enableControllerMode=true controllerAddr={} totalReplicas={} brokerId={id} \
+                "enableControllerMode=true controllerAddr={} brokerId={id} \
                  brokerRole={role} minInSyncReplicas={copies}",
                 self.name_server_list(CONTROLLER_PORT),
-                self.replicas,
             )
         };
         match self.mode {

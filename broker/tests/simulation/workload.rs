@@ -11,6 +11,7 @@ use crate::ledger::{ORDERED_TOPIC, QUEUES, ResourceKind, THROTTLED_TOPIC, TOPIC}
 use crate::topology::ServerId;
 
 pub(crate) const QUOTA_PER_SECOND: usize = 4;
+const DELAYS: [&str; 2] = ["DELAY\u{1}1\u{2}", "TIMER_DELAY_SEC\u{1}1\u{2}"];
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
@@ -32,11 +33,18 @@ pub(crate) enum Operation {
     QueryOffsets,
     QueryRoute,
     LockQueue,
+    LockAndUnlock,
+    /// It never ends.
+    KeepLock,
+    CheckLocks,
+    SendUnauthorized,
+    /// Messages that fall due together.
+    SendDeferredBurst,
     Administer(ResourceKind),
     Promote,
 }
 
-const WEIGHTS: [(Operation, usize); 23] = [
+const WEIGHTS: [(Operation, usize); 26] = [
     (Operation::Send, 30),
     (Operation::SendBurst, 1),
     (Operation::SendThrottled, 3),
@@ -44,8 +52,8 @@ const WEIGHTS: [(Operation, usize); 23] = [
     (Operation::SendOverGrpc(TOPIC), 2),
     (Operation::SendOverGrpc(ORDERED_TOPIC), 3),
     (Operation::ReceiveOverGrpc, 2),
-    (Operation::SendDeferred("DELAY\u{1}1\u{2}"), 2),
-    (Operation::SendDeferred("TIMER_DELAY_SEC\u{1}1\u{2}"), 2),
+    (Operation::SendDeferred(DELAYS[0]), 2),
+    (Operation::SendDeferred(DELAYS[1]), 2),
     (Operation::Transact { commits: true }, 3),
     (Operation::Transact { commits: false }, 1),
     (Operation::Pull, 12),
@@ -56,6 +64,9 @@ const WEIGHTS: [(Operation, usize); 23] = [
     (Operation::QueryOffsets, 8),
     (Operation::QueryRoute, 10),
     (Operation::LockQueue, 3),
+    (Operation::LockAndUnlock, 2),
+    (Operation::SendUnauthorized, 2),
+    (Operation::SendDeferredBurst, 1),
     (Operation::Administer(ResourceKind::Topic), 3),
     (Operation::Administer(ResourceKind::ConsumerGroup), 1),
     (Operation::Administer(ResourceKind::User), 2),
@@ -82,6 +93,11 @@ impl Workload {
         self.running.is_empty()
     }
 
+    /// Nobody waits for the operation that was started last.
+    pub(crate) fn detach_last(&mut self) -> Option<JoinHandle<()>> {
+        self.running.pop()
+    }
+
     /// Starts a random operation at one of these brokers.
     pub(crate) fn draw(&mut self, cluster: &Cluster, brokers: &[ServerId], rng: &mut Rng) {
         let total: usize = WEIGHTS.iter().map(|(_, weight)| weight).sum();
@@ -93,7 +109,7 @@ impl Workload {
         if !cluster.topology.mode.elects_master() {
             match operation {
                 // These locks are not in the log.
-                Operation::LockQueue => return,
+                Operation::LockQueue | Operation::LockAndUnlock => return,
                 Operation::Pull | Operation::CommitOffset | Operation::QueryOffsets => {}
                 // No client has ever had a slave's address as that of the master.
                 _ => broker = ServerId::Broker(broker.group().unwrap(), 0),
@@ -135,6 +151,14 @@ async fn run(clients: Arc<Clients>, target: Target, operation: Operation, name: 
         Operation::QueryOffsets => clients.query_offsets(&target).await,
         Operation::QueryRoute => drop(clients.masters(name_server).await),
         Operation::LockQueue => clients.lock_queue(&target, name).await,
+        Operation::LockAndUnlock => clients.lock_and_unlock(&target, name).await,
+        Operation::KeepLock => clients.keep_lock(&target, name).await,
+        Operation::CheckLocks => clients.check_locks(&target).await,
+        Operation::SendUnauthorized => clients.send_unauthorized(&target).await,
+        Operation::SendDeferredBurst => {
+            let when = fastrand::choice(DELAYS).unwrap();
+            futures::future::join_all((0..6).map(|_| clients.send_deferred(&target, when))).await;
+        }
         Operation::Administer(kind) => clients.administer(&target, kind, name).await,
         Operation::Promote => {
             let result = clients

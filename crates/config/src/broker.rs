@@ -239,7 +239,7 @@ keys! {
     AtStart "preferredLeaderId" preferred_leader_id: String = String::new(), "the member that should be leader whenever possible, `nK`";
     AtStart "enableControllerMode" enable_controller_mode: bool = false, "name servers elect the master of this group; see docs/failover.md";
     AtStart "controllerAddr" controller_addr: String = String::new(), "with enableControllerMode: the addresses in controllerDLegerPeers of the name servers, `host:port;host:port;…`";
-    Dynamic "totalReplicas" total_replicas: i32 = 1 => 1..=16, "with enableControllerMode: number of brokers in this group, for all of which the first election waits";
+    Dynamic "totalReplicas" total_replicas: i32 = 1 => 1..=16, "number of brokers in this group. The first election of the controller waits for all of them; above 1, an empty SYNC_MASTER with a fixed role waits for a slave";
     AtStart "storePathEpochFile" store_path_epoch_file: String = String::new(), "with enableControllerMode: the file that says where each epoch begins; empty: epochFileCheckpoint in storePathRootDir";
     AtStart "storePathBrokerIdentity" store_path_broker_identity: String = String::new(), "with enableControllerMode: the file with this broker's id in its group; empty: brokerIdentity in storePathRootDir";
     AtStart "aclEnable" acl_enable: bool = false, "check the signature and the permissions of every request, with the accounts of plain_acl.yml; see docs/security.md";

@@ -4,6 +4,7 @@
 //! `simulation`, the same calls also work in a process on a host of `turmoil`, where a whole cluster
 //! runs on one thread and on simulated time (`docs/adr/0016-simulated-threads.md`).
 
+pub mod blocking;
 #[cfg(feature = "tokio")]
 pub mod net;
 #[cfg(feature = "simulation")]

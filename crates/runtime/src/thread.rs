@@ -59,6 +59,7 @@ pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> io::Result<Joi
 
 /// Blocks for at least this time.
 pub fn sleep(time: Duration) {
+    crate::blocking::debug_assert_may_block();
     #[cfg(feature = "simulation")]
     if is_simulated() {
         return scheduler::sleep(time);

@@ -684,3 +684,15 @@ fn a_living_broker_that_loses_its_place_to_another_one_is_named() {
     leave(&mut routes, "b", 0, "leader");
     assert_eq!(replaced(&mut routes, broker("b", 0, "next", &["T"])), None);
 }
+
+#[test]
+fn a_late_registration_does_not_bind_a_broker_to_its_old_connection() {
+    let mut routes = RouteInfoManager::default();
+    for id in [2, 1] {
+        broker("a", 0, "a0", &["T"])
+            .connection(id)
+            .into(&mut routes)
+            .unwrap();
+    }
+    assert_eq!([1, 2].map(|id| routes.registered_by(id).len()), [0, 1]);
+}

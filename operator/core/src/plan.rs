@@ -378,6 +378,11 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         .into_iter()
         .chain(roll.parallel_restarts)
         .collect();
+    debug_assert!(
+        (restarts.iter())
+            .all(|a| (restarts.iter()).all(|b| a == b || a.stateful_set != b.stateful_set)),
+        "one pod of a group restarts at a time: {restarts:?}"
+    );
     let promotion = migration::promotion(&cluster, observed, &roll.outdated);
     let restart = |pods: Vec<_>| (!pods.is_empty()).then_some(DisruptivePlanStep::Restart(pods));
     let change = |step: Option<_>| step.map(DisruptivePlanStep::ChangeMembers);

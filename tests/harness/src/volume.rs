@@ -176,10 +176,12 @@ impl Volume {
 
     /// Makes the log files that begin before this position older than `fileReservedTime`.
     pub fn age_log_before(&self, position: u64) {
-        let Ok(entries) = fs::read_dir(self.root.join("commitlog")) else {
-            return;
-        };
-        for entry in entries.map(Result::unwrap) {
+        let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
+        let logs = list(self.root.clone()).filter(|entry| {
+            let name = entry.file_name();
+            name == "commitlog" || name.to_string_lossy().starts_with("dledger-")
+        });
+        for entry in logs.flat_map(|log| list(log.path())) {
             let base = entry.file_name().to_string_lossy().parse::<u64>();
             if base.is_ok_and(|base| base < position) {
                 let file = File::options().write(true).open(entry.path()).unwrap();

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 /// As upstream's `rocketmq.broker.rebalance.lockMaxLiveTime`. Clients renew their locks every 20 s.
 pub const LOCK_MAX_LIVE: Duration = Duration::from_secs(60);
+/// How long clients trust a lock: upstream's `rocketmq.client.rebalance.lockMaxLiveTime`.
+const CLIENT_LOCK_LIVE: Duration = Duration::from_secs(30);
 
 /// Limit of the table: about 200,000 usual locks.
 const MAX_BYTES: usize = 64 << 20;
@@ -94,7 +96,14 @@ impl RebalanceLockManager {
             let has_room = locks.len() < MAX_LOCKS_PER_GROUP;
             let new_lock = || self.new_lock(group, queue, client_id, now);
             match locks.get_mut(queue) {
-                Some(lock) if lock.client_id == client_id => lock.renewed_at = now,
+                Some(lock) if lock.client_id == client_id => {
+                    if now.saturating_sub(lock.renewed_at) > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE {
+                        // This master may have been frozen. Its successor would free the queue while
+                        // the client still trusts this renewal.
+                        self.note_grant(group, queue);
+                    }
+                    lock.renewed_at = now;
+                }
                 Some(lock) if lock.is_expired(now) => {
                     let Some(new) = new_lock() else { continue };
                     tracing::info!(group, queue = ?queue, from = lock.client_id, to = client_id, "an expired queue lock goes to another client");
@@ -370,5 +379,18 @@ mod tests {
         assert!(locks.is_locked("G", ms(100_000)));
         locks.remove_expired(ms(110_001));
         assert!(!locks.is_locked("G", ms(0)));
+    }
+
+    #[test]
+    fn a_late_renewal_waits_for_the_log() {
+        let (locks, queue) = (RebalanceLockManager::default(), MessageQueue::default());
+        locks.begin_logging(Duration::ZERO);
+        let waits = [0, 20, 40, 71].map(|second| {
+            locks.try_lock_batch("G", [&queue], "c", Duration::from_secs(second));
+            (locks.unconfirmed_grants())
+                .map(|grants| locks.confirm_grants(grants))
+                .is_some()
+        });
+        assert_eq!(waits, [true, false, false, true]);
     }
 }

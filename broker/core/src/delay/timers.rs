@@ -147,8 +147,8 @@ impl PeerTimerProgress {
         let checkpoint = TimerCheckpoint::decode(response)?;
         let progress = TimerProgress {
             read_time_ms: checkpoint.read_time_ms,
-            delivered_below: 0,
             queue_offset: checkpoint.queue_offset,
+            ..TimerProgress::default()
         };
         Some(Self {
             progress,
@@ -158,8 +158,7 @@ impl PeerTimerProgress {
     }
 
     fn is_behind(&self, other: &TimerProgress) -> bool {
-        let place = |one: &TimerProgress| (one.read_time_ms, one.delivered_below, one.queue_offset);
-        !self.from_master && place(&self.progress) <= place(other)
+        !self.from_master && !self.progress.is_after(other)
     }
 }
 
@@ -276,11 +275,6 @@ impl TimerMessageService {
     /// Uses the progress of another member. While this broker delivers, it waits for the end of
     /// that.
     pub fn apply_peer_progress(&self, heard: PeerTimerProgress) {
-        // A slave that has missed that the clock was set back only seems to be ahead.
-        let latest = self.clock.now_ms() + MAX_CLOCK_SKEW_MS;
-        if !heard.from_master && heard.progress.read_time_ms > latest {
-            return;
-        }
         self.wake(|inbox| match inbox.heard {
             Some(known) if heard.is_behind(&known.progress) => {}
             _ => inbox.heard = Some(heard),
@@ -299,6 +293,8 @@ impl TimerMessageService {
         if !self.settings.enabled {
             return true;
         }
+        // An index that is being rebuilt must not meet the progress from before.
+        let index = self.index.lock();
         let progress = *self.progress.lock();
         let unread = self
             .store
@@ -306,7 +302,6 @@ impl TimerMessageService {
         let unread = unread
             .first()
             .is_some_and(|(at, ..)| log.contains(&at.unsigned_abs()));
-        let index = self.index.lock();
         let waiting = match &*index {
             Some(index) => index.only_in(progress.read_time_ms, log.clone()),
             // The index is not open yet.
@@ -503,8 +498,8 @@ impl TimerMessageService {
                 };
                 let progress = TimerProgress {
                     read_time_ms,
-                    delivered_below: 0,
                     queue_offset,
+                    ..TimerProgress::default()
                 };
                 files.sync(&progress)?;
                 files.save(&progress)?;
@@ -599,7 +594,7 @@ impl TimerMessageService {
         }
         let now = self.clock.now_ms();
         if delivers && now < work.progress.read_time_ms {
-            // Setting the progress back would let the next master repeat deliveries.
+            // A short wait costs less than a new index on every member.
             if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
                 let mut inbox = self.inbox.lock();
                 inbox.expiring = inbox.expiring.take().or(expiring);
@@ -657,7 +652,9 @@ impl TimerMessageService {
             queue_offset: work.heard.queue_offset.min(work.cursor),
             ..work.heard
         };
-        if progress.read_time_ms < work.progress.read_time_ms {
+        if progress.read_time_ms < work.progress.read_time_ms
+            || progress.rollbacks != work.progress.rollbacks
+        {
             // The master's clock was set back, or a new master has older progress. The index lacks
             // messages that counted as delivered.
             return self.rebuild_index(work, progress);
@@ -718,11 +715,11 @@ impl TimerMessageService {
         self.with_index(|index| {
             work.files.sync(&progress)?;
             work.files.save(&progress)?;
+            *self.progress.lock() = progress;
             index.clear()
         })?;
         (work.end, work.copied_until) = (0, 0);
         (work.settled, work.noted, work.synced) = ((0, progress), progress, progress);
-        *self.progress.lock() = progress;
         self.resume_from(work, progress)
     }
 
@@ -764,15 +761,17 @@ impl TimerMessageService {
             seconds = (delivered - now) / 1000,
             "the clock was set back: timer messages wait for the time that it shows"
         );
-        self.with_index(|index| index.remove_before(delivered))?;
+        let mut progress = work.progress;
+        progress.queue_offset = progress.queue_offset.max(work.heard.queue_offset);
+        // Read first: a record that arrives meanwhile lies behind it.
+        let confirmed = self.store.confirm_offset();
+        let offset = (progress.queue_offset).max(self.store.min_offset(TIMER_TOPIC, 0));
+        let unread = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1);
+        let log_end = (unread.first()).map_or(confirmed, |(position, ..)| position.unsigned_abs());
         let precision = self.settings.precision_ms;
-        let progress = TimerProgress {
-            read_time_ms: now.div_euclid(precision) * precision,
-            delivered_below: 0,
-            queue_offset: work.cursor,
-        };
-        work.advance(work.end, progress);
-        Ok(())
+        progress.roll_back_clock(now.div_euclid(precision) * precision, log_end);
+        work.heard = progress;
+        self.rebuild_index(work, progress)
     }
 
     /// Reads new records of the timer topic into the index. Messages that are overdue are delivered
@@ -1346,24 +1345,21 @@ impl TimerWorkerState {
 
     /// Corrects progress that belongs to a longer log than this one.
     fn rewind_to(&mut self, end: TimerTopicEnd) {
-        self.heard.queue_offset = self.heard.queue_offset.min(end.queue_offset);
         let offset = self.progress.queue_offset.max(self.cursor);
-        if offset <= end.queue_offset {
-            return;
+        if offset > end.queue_offset {
+            tracing::warn!(
+                offset,
+                corrected = end.queue_offset,
+                "corrected the offset of the timer messages, which was beyond the end of their queue"
+            );
+            self.cursor = self.cursor.min(end.queue_offset);
+            self.last = None;
+            self.heard = TimerProgress::default();
         }
-        tracing::warn!(
-            offset,
-            corrected = end.queue_offset,
-            "corrected the offset of the timer messages, which was beyond the end of their queue"
-        );
-        self.cursor = self.cursor.min(end.queue_offset);
-        self.last = None;
-        self.heard = TimerProgress::default();
-        let progress = TimerProgress {
-            queue_offset: self.progress.queue_offset.min(end.queue_offset),
-            delivered_below: self.progress.delivered_below.min(end.phy_offset),
-            ..self.progress
-        };
+        let mut progress = self.progress;
+        for known in [&mut progress, &mut self.heard] {
+            known.truncate(end.queue_offset, end.phy_offset);
+        }
         self.advance(0, progress);
     }
 
@@ -1383,6 +1379,7 @@ impl TimerWorkerState {
     fn is_delivered(&self, offset: i64, unit: &TimerIndexEntry) -> bool {
         [&self.progress, &self.heard].into_iter().any(|known| {
             offset < known.queue_offset && known.is_delivered(unit.due_ms, unit.phy_offset)
+                || known.rollbacks.is_delivered(unit.due_ms, unit.phy_offset)
         })
     }
 }

@@ -308,6 +308,13 @@ impl StateLog {
         }
     }
 
+    /// Unless this is the writer, the next [`Self::catch_up`] takes back what the log does not have.
+    pub(crate) fn discard_unlogged(&self) {
+        if !self.is_writer.load(Ordering::Acquire) {
+            self.must_reload.store(true, Ordering::Release);
+        }
+    }
+
     /// Lets the writer continue for this time, or without a limit. A master whose slave may act for
     /// it calls this all the time, so the lease expires only while the process is frozen. Returns
     /// false if it has expired. Does not block.

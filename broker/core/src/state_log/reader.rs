@@ -167,7 +167,7 @@ impl StateLog {
 
     /// Replaces the state by the snapshot that ends with `last`, and the changes behind it. Returns
     /// false if the snapshot begins before the log, or if all of that is older than `usable`.
-    /// Deletions and queue ends count even then, because no other source has them.
+    /// Deletions, queue ends and lite subscriptions count even then: no other source has them.
     fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
@@ -210,6 +210,7 @@ impl StateLog {
         self.apply_queue_ends(&update, position);
         drop(update.light_queue_ends);
         inner.logged_users = update.users;
+        self.lite.apply_logged(&update.lite, true);
         if !is_newer {
             self.offsets.restore_omitted(update.offsets);
             return Ok(false);
@@ -229,7 +230,6 @@ impl StateLog {
         }
         self.offsets.replace_from_log(update.offsets);
         self.request_modes.replace(update.request_modes);
-        self.lite.apply_logged(&update.lite, true);
         if let Some(locks) = self.locks.get() {
             locks.apply(update.locks, true, self.clock.monotonic());
         }

@@ -62,12 +62,7 @@ pub(super) enum StateRow {
         level: i32,
         offset: i64,
     },
-    /// See [`TimerProgress`].
-    Timers {
-        read_time_ms: i64,
-        delivered_below: u64,
-        queue_offset: i64,
-    },
+    Timers(TimerProgress),
     /// See [`DeliveryIntent::sources`].
     Delivering(Vec<u64>),
     /// Only in snapshots: positions of waiting messages that are delivered, although the progress
@@ -289,11 +284,7 @@ impl DeliveryProgress {
         let timers = self
             .timers
             .filter(|timers| before.timers != Some(*timers))
-            .map(|timers| StateRow::Timers {
-                read_time_ms: timers.read_time_ms,
-                delivered_below: timers.delivered_below,
-                queue_offset: timers.queue_offset,
-            });
+            .map(StateRow::Timers);
         levels.chain(timers).collect()
     }
 }
@@ -348,17 +339,7 @@ impl StateUpdate {
             StateRow::DelayLevel { level, offset } => {
                 self.progress.levels.insert(level, offset);
             }
-            StateRow::Timers {
-                read_time_ms,
-                delivered_below,
-                queue_offset,
-            } => {
-                self.progress.timers = Some(TimerProgress {
-                    read_time_ms,
-                    delivered_below,
-                    queue_offset,
-                });
-            }
+            StateRow::Timers(timers) => self.progress.timers = Some(timers),
             StateRow::TopicDeleted { topic, position } => {
                 self.offsets.remove_topic(&topic);
                 self.light_queue_ends.remove_topic(&topic);

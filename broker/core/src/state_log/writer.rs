@@ -149,17 +149,25 @@ impl StateLog {
     /// If its queues cannot be deleted.
     pub fn delete_topic(&self, topic: &str, entry_end: Option<u64>) -> Result<(), StoreError> {
         let mut inner = self.inner.lock();
+        let was_writer = self.is_writer();
         // No message of the old topic may follow the record.
         self.store.set_topic_blocked(topic, true);
         let row = StateRow::TopicDeleted {
             topic: topic.to_owned(),
             position: None,
         };
-        if let Some(position) = self.log_deletion(&mut inner, row, entry_end) {
+        let position = self.log_deletion(&mut inner, row, entry_end);
+        let has_controller = self.store.is_gated() && !self.store.is_raft_log();
+        if has_controller && inner.needs_snapshot && !self.is_writer() {
+            // The role has ended before the record was appended, and no snapshot will have it.
+            self.store.set_topic_blocked(topic, false);
+            return Ok(());
+        }
+        if let Some(position) = position {
             self.forget_topic(topic, position);
             self.note_deleted_queues(position);
         }
-        if entry_end.is_none() && self.store.is_gated() {
+        if entry_end.is_none() && was_writer {
             // After a power cut, only the record tells a former master that the queues are gone.
             self.store
                 .wait_flushed(self.store.appended(), FLUSH_TIMEOUT);

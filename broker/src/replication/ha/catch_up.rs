@@ -109,15 +109,15 @@ struct CatchUpPollResult {
 }
 
 /// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
-/// `empty`: the store is empty.
-fn may_serve(round: &CatchUpPollResult, lost: bool, empty: bool, sync: bool) -> bool {
+/// `may_be_new`: the store is empty, and no slave is expected.
+fn may_serve(round: &CatchUpPollResult, lost: bool, may_be_new: bool, sync: bool) -> bool {
     if round.answered > 0 {
         return true;
     }
     match (round.name_server_answered, round.slaves) {
         // No slave is registered: either the group is new, or its slaves lost power, too, and are
         // not up yet.
-        (true, 0) => empty || !(sync && lost),
+        (true, 0) => may_be_new || !(sync && lost),
         // A slave that does not answer may have messages that are missing here.
         (true, _) => !lost,
         (false, _) => false,
@@ -180,9 +180,12 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
             (true, 0) => "no slave is registered".to_owned(),
             (true, n) => format!("{} of {n} slaves answer", round.answered),
         };
-        let mut settled = may_serve(&round, lost, empty, is_sync);
+        let total_replicas = broker.node.config().total_replicas.unsigned_abs() as usize;
+        let may_be_new = empty && total_replicas == 1;
+        let mut settled = may_serve(&round, lost, may_be_new, is_sync);
         // A slave that does not answer yet may have more messages than the others.
-        if is_sync && lost && round.answered < round.slaves && begun.elapsed() < patience {
+        let expected = round.slaves.max(total_replicas - 1);
+        if is_sync && lost && round.answered < expected && begun.elapsed() < patience {
             settled = false;
         }
         if let Some((address, info)) = &round.furthest

@@ -305,13 +305,9 @@ impl AssignmentTask<'_> {
         if common < end {
             failover.keep_truncated(common..end).await;
         }
-        let mut kept = common;
-        if broker.state_log.has_deleted_queues_from(common) {
-            tracing::warn!(
-                "the new master has a topic that was deleted here: copying all of its log"
-            );
+        let kept = slave::kept_end(node, common);
+        if kept < common {
             failover.distrust().await?;
-            kept = min;
         }
         if kept < end {
             broker

@@ -380,7 +380,22 @@ pub(super) async fn align(
             return begin_at(store, info.min).await;
         }
     };
-    truncate_log(node, cut_at).await
+    let kept = kept_end(node, cut_at);
+    truncate_log(node, kept).await?;
+    if kept == min {
+        begin_at(store, info.min).await?;
+    }
+    Ok(())
+}
+
+/// How much stays of a log that equals the master's up to `common`. Only a new copy fills the
+/// queues of a topic whose deletion is cut off.
+pub(super) fn kept_end(node: &HaContext, common: u64) -> u64 {
+    if !node.broker.state_log.has_deleted_queues_from(common) {
+        return common;
+    }
+    tracing::warn!("the master has a topic that was deleted here: copying all of its log");
+    node.broker.store.min_phy_offset()
 }
 
 /// Cuts the log at this position, to copy the rest from the master again.
@@ -407,13 +422,20 @@ async fn cut_log(node: &HaContext, at: u64) -> Result<(), String> {
         failover.distrust().await?;
     }
     let store = Arc::clone(&node.broker.store);
-    let bytes = store.written() - at;
+    let (bytes, is_emptied) = (store.written() - at, at == store.min_phy_offset());
+    if is_emptied && !node.broker.node.config().namesrv_addr.is_empty() {
+        node.broker.metadata_sync.set_filling(true);
+    }
     node.broker
         .ha_client
         .update(|ha_client| ha_client.cut += bytes);
     blocking(move || store.truncate_to(at))
         .await?
-        .map_err(|error| error.to_string())
+        .map_err(|error| error.to_string())?;
+    if is_emptied {
+        node.broker.state_log.forget_deleted_queues();
+    }
+    Ok(())
 }
 
 /// Lets an empty store begin at this position.

@@ -71,6 +71,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
+        runtime::blocking::debug_assert_may_block();
         file.sync_data()
     }
 }

@@ -21,6 +21,7 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
             file.set_permissions(old.permissions())?;
         }
         file.write_all(bytes)?;
+        runtime::blocking::debug_assert_may_block();
         file.sync_all()?;
         fs::rename(&new, path)
     };

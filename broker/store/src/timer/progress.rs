@@ -5,12 +5,18 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use bytes::Buf as _;
+use serde::{Deserialize, Serialize};
+
 use super::upstream::TimerCheckpoint;
-use crate::commit_log::record::i64_at;
 use crate::fs::slot_file::DoubleBufferedFile;
 
-/// The three fields belong together. A broker that continues from here delivers each message once.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// So many rollbacks of the clock are remembered whose time the delivery has not passed again.
+const MAX_ROLLBACKS: usize = 4;
+
+/// The fields belong together. A broker that continues from here delivers each message once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct TimerProgress {
     /// Records below `queue_offset` that are due before this time are delivered. All others below
     /// `queue_offset` are in the index.
@@ -19,34 +25,125 @@ pub struct TimerProgress {
     pub delivered_below: u64,
     /// Offset in the queue of the timer topic.
     pub queue_offset: i64,
+    /// What was delivered before the clock was set back.
+    #[serde(default, skip_serializing_if = "ClockRollbacks::is_empty")]
+    pub rollbacks: ClockRollbacks,
+}
+
+/// The occasions on which [`TimerProgress::read_time_ms`] has gone back with the clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockRollbacks {
+    count: u64,
+    /// The newest one comes first. Unused ones are zero.
+    latest: [ClockRollback; MAX_ROLLBACKS],
+}
+
+impl ClockRollbacks {
+    /// Whether a record with this time and position was delivered before one of them.
+    pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
+        (self.latest.iter()).any(|former| {
+            phy_offset < former.log_end && (due_ms, phy_offset) < former.delivered_until
+        })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+/// The former progress, which still holds for the records below `log_end`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ClockRollback {
+    delivered_until: (i64, u64),
+    log_end: u64,
 }
 
 impl TimerProgress {
     /// Bytes of [`Self::encode`].
-    pub const LEN: usize = 24;
+    pub const LEN: usize = 32 + 24 * MAX_ROLLBACKS;
 
-    /// | read time 8 | delivered below 8 | queue offset 8 |
-    pub fn encode(&self) -> [u8; Self::LEN] {
-        let mut bytes = [0; Self::LEN];
-        bytes[..8].copy_from_slice(&self.read_time_ms.to_be_bytes());
-        bytes[8..16].copy_from_slice(&self.delivered_below.to_be_bytes());
-        bytes[16..].copy_from_slice(&self.queue_offset.to_be_bytes());
-        bytes
+    /// | read time 8 | delivered below 8 | queue offset 8 | rollbacks 8 |, and for each of the
+    /// latest rollbacks | read time 8 | delivered below 8 | end of the log 8 |
+    pub fn encode(&self) -> Vec<u8> {
+        let mut fields = vec![
+            self.read_time_ms as u64,
+            self.delivered_below,
+            self.queue_offset as u64,
+            self.rollbacks.count,
+        ];
+        for rollback in self.rollbacks.latest {
+            let (read_time_ms, delivered_below) = rollback.delivered_until;
+            fields.extend([read_time_ms as u64, delivered_below, rollback.log_end]);
+        }
+        fields.into_iter().flat_map(u64::to_be_bytes).collect()
     }
 
     /// Reads the stored form; `None` if it is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut bytes = bytes.get(..Self::LEN)?;
         Some(Self {
-            read_time_ms: i64_at(bytes, 0)?,
-            delivered_below: i64_at(bytes, 8)? as u64,
-            queue_offset: i64_at(bytes, 16)?,
+            read_time_ms: bytes.get_i64(),
+            delivered_below: bytes.get_u64(),
+            queue_offset: bytes.get_i64(),
+            rollbacks: ClockRollbacks {
+                count: bytes.get_u64(),
+                latest: std::array::from_fn(|_| ClockRollback {
+                    delivered_until: (bytes.get_i64(), bytes.get_u64()),
+                    log_end: bytes.get_u64(),
+                }),
+            },
         })
     }
 
     /// Whether a record with this time and position is delivered.
     pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
-        due_ms < self.read_time_ms
-            || (due_ms == self.read_time_ms && phy_offset < self.delivered_below)
+        (due_ms, phy_offset) < self.delivered_until()
+            || self.rollbacks.is_delivered(due_ms, phy_offset)
+    }
+
+    fn delivered_until(&self) -> (i64, u64) {
+        (self.read_time_ms, self.delivered_below)
+    }
+
+    /// Whether this is a later state of the same delivery. The furthest time counts first, because
+    /// a peer that has passed it need not know the rollbacks.
+    pub fn is_after(&self, other: &Self) -> bool {
+        let key = |progress: &Self| {
+            let (current, rollbacks) = (progress.delivered_until(), progress.rollbacks);
+            let former = rollbacks.latest.iter().map(|former| former.delivered_until);
+            (
+                former.fold(current, Ord::max),
+                rollbacks.count,
+                current,
+                progress.queue_offset,
+            )
+        };
+        key(self) > key(other)
+    }
+
+    /// Goes back to an earlier time. What is delivered lies below `log_end`, and stays delivered.
+    pub fn roll_back_clock(&mut self, read_time_ms: i64, log_end: u64) {
+        let newest = ClockRollback {
+            delivered_until: self.delivered_until(),
+            log_end,
+        };
+        let older = self.rollbacks.latest.into_iter();
+        let older = older.filter(|former| former.delivered_until > newest.delivered_until);
+        let mut all = [newest].into_iter().chain(older);
+        self.rollbacks.latest = std::array::from_fn(|_| all.next().unwrap_or_default());
+        self.rollbacks.count += 1;
+        (self.read_time_ms, self.delivered_below) = (read_time_ms, 0);
+    }
+
+    /// Lets no record count as handled that is appended behind these ends of the timer topic and
+    /// of the log.
+    pub fn truncate(&mut self, queue_end: i64, log_end: u64) {
+        self.queue_offset = self.queue_offset.min(queue_end);
+        self.delivered_below = self.delivered_below.min(log_end);
+        for rollback in &mut self.rollbacks.latest {
+            rollback.log_end = rollback.log_end.min(log_end);
+        }
     }
 }
 

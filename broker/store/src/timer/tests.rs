@@ -121,7 +121,7 @@ proptest! {
             .map(|(minutes, phy)| message(now + minutes * MINUTE, phy * 300)).collect();
         index.add(&units).unwrap();
         let upstream = UpstreamTimerFiles::new(dir.path());
-        let progress = TimerProgress { read_time_ms: now, delivered_below: 900, queue_offset: 61 };
+        let progress = TimerProgress { read_time_ms: now, delivered_below: 900, queue_offset: 61, ..Default::default() };
         let checkpoint = upstream.write(&index, &progress, &hand_over(now)).unwrap();
         prop_assert_eq!(upstream.checkpoint().unwrap(), Some(checkpoint));
         prop_assert_eq!((checkpoint.read_time_ms, checkpoint.queue_offset), (now, 61));
@@ -194,6 +194,7 @@ fn progress_is_believed_until_upstream_had_the_store() {
         read_time_ms,
         delivered_below: 5,
         queue_offset: 6,
+        ..TimerProgress::default()
     };
     let (mut files, known) = open(false, None);
     assert_eq!(known, None);

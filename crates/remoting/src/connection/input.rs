@@ -93,6 +93,10 @@ impl InputBuffer {
             self.reallocate(SMALL_BYTES, None);
             return Poll::Ready(());
         }
+        debug_assert!(
+            self.bytes.capacity() <= MAX_RETAINED_BUFFER,
+            "a task that waits for memory holds only a spare buffer"
+        );
         let wait = self.wait.get_or_insert_with(|| {
             let (pool, turns) = match self.relay.clone() {
                 Some(relay) => (relay.pool, (length > LARGE_BYTES).then_some(relay.turns)),

@@ -11,6 +11,7 @@ mod process;
 pub(crate) mod scheduler;
 pub(crate) mod sync;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
@@ -73,6 +74,11 @@ impl Process {
     /// A firewall ends the connections to exactly these hosts, and refuses new ones to them.
     pub fn reject(&self, peers: Vec<IpAddr>) {
         self.0.process.reject(peers);
+    }
+
+    /// Each connection to exactly these hosts writes at most so many bytes per millisecond.
+    pub fn limit_bandwidth(&self, peers: BTreeMap<IpAddr, usize>) {
+        *self.0.process.bandwidths.lock() = peers;
     }
 
     /// Destination NAT: new connections of this process to `target` go to `replacement`.

@@ -6,16 +6,21 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
+use tokio::time::{Instant, Sleep, sleep_until};
 use turmoil::net::{TcpListener, TcpStream};
 
 use super::process::{Descriptor, ProcessState};
 use super::scheduler::{block_on, current_process};
+
+/// With a limited bandwidth, one write takes the bytes of at most this time.
+const SEGMENT_MS: usize = 10;
 
 #[derive(Debug)]
 struct HandshakeTask(AbortHandle);
@@ -85,11 +90,25 @@ impl Descriptor for Mutex<Option<TcpStream>> {
 
 /// The connection is closed when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct SimulatedStream(Arc<Mutex<Option<TcpStream>>>);
+pub(crate) struct SimulatedStream {
+    socket: Arc<Mutex<Option<TcpStream>>>,
+    process: Arc<ProcessState>,
+    /// With a limited bandwidth: until the last write has left.
+    transmission: Arc<Mutex<Option<Pin<Box<Sleep>>>>>,
+}
 
 impl SimulatedStream {
-    fn open(process: &ProcessState, stream: TcpStream) -> Self {
-        Self(process.open(Mutex::new(Some(stream))))
+    fn open(process: &Arc<ProcessState>, stream: TcpStream) -> Self {
+        Self {
+            socket: process.open(Mutex::new(Some(stream))),
+            process: Arc::clone(process),
+            transmission: Arc::default(),
+        }
+    }
+
+    fn bandwidth(&self) -> Option<usize> {
+        let peer = self.peer_addr().ok()?.ip();
+        self.process.bandwidths.lock().get(&peer).copied()
     }
 
     pub(crate) async fn connect(target: SocketAddr) -> io::Result<Self> {
@@ -107,7 +126,7 @@ impl SimulatedStream {
     }
 
     fn socket(&self) -> io::Result<MappedMutexGuard<'_, TcpStream>> {
-        MutexGuard::try_map(self.0.lock(), Option::as_mut)
+        MutexGuard::try_map(self.socket.lock(), Option::as_mut)
             .map_err(|_| ErrorKind::NotConnected.into())
     }
 
@@ -124,6 +143,9 @@ impl SimulatedStream {
     }
 
     pub(crate) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
+        if self.bandwidth().is_some() {
+            return Err(ErrorKind::WouldBlock.into());
+        }
         self.socket()?.try_write(bytes)
     }
 
@@ -136,7 +158,18 @@ impl SimulatedStream {
     }
 
     pub(crate) fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.socket()?).poll_write(cx, bytes)
+        let Some(bytes_per_ms) = self.bandwidth() else {
+            return Pin::new(&mut *self.socket()?).poll_write(cx, bytes);
+        };
+        let mut transmission = self.transmission.lock();
+        if let Some(last) = &mut *transmission {
+            ready!(last.as_mut().poll(cx));
+        }
+        let segment = &bytes[..bytes.len().min(SEGMENT_MS * bytes_per_ms)];
+        let written = ready!(Pin::new(&mut *self.socket()?).poll_write(cx, segment))?;
+        let time = Duration::from_millis((written / bytes_per_ms) as u64);
+        *transmission = Some(Box::pin(sleep_until(Instant::now() + time)));
+        Poll::Ready(Ok(written))
     }
 
     pub(crate) fn poll_write_vectored(

@@ -29,6 +29,8 @@ pub(crate) struct ProcessState {
     /// Tasks that wait for a lock. They try again whenever another task has run.
     pub(super) lock_waiters: Mutex<Vec<Waker>>,
     pub(super) rejected_peers: Mutex<Vec<IpAddr>>,
+    /// By peer, in bytes per millisecond.
+    pub(super) bandwidths: Mutex<BTreeMap<IpAddr, usize>>,
     pub(super) redirects: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     state: Mutex<RunState>,
     descriptors: Mutex<Vec<Weak<dyn Descriptor>>>,
@@ -40,6 +42,7 @@ impl ProcessState {
             host,
             lock_waiters: Mutex::default(),
             rejected_peers: Mutex::default(),
+            bandwidths: Mutex::default(),
             redirects: Mutex::default(),
             state: Mutex::new(RunState::Running),
             descriptors: Mutex::default(),

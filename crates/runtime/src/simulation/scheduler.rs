@@ -150,9 +150,11 @@ impl TaskContext {
     /// Only the task itself may call this.
     fn suspend(&self, progress: Progress) {
         self.suspensions.update(|count| count + 1);
+        let may_block = crate::blocking::MAY_BLOCK.replace(true);
         // SAFETY: a context is reached only from the body of its coroutine, or through `CURRENT`
         // while that body runs. The body has set the pointer first, and its yielder outlives it.
         unsafe { &*self.yielder.get() }.suspend(progress);
+        crate::blocking::MAY_BLOCK.set(may_block);
     }
 
     /// Polls `future`, and waits for a wake-up if it is pending.

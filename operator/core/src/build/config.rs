@@ -153,6 +153,15 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
             .entry(SLAVE_READ.to_owned())
             .or_insert_with(|| "true".to_owned());
     }
+    if let Some(group) =
+        names::group_of(pod).filter(|_| cluster.mode == ClusterMode::MasterSlaveSync)
+    {
+        // A master that has lost its volume then waits for its slave, instead of beginning a new log.
+        let replicas = cluster.broker.replicas(group).max(1).to_string();
+        dynamic
+            .entry("totalReplicas".to_owned())
+            .or_insert(replicas);
+    }
     let closed = names::group_of(pod).is_some_and(|g| cluster.broker.closed.contains_key(&g));
     if closed || cluster.broker.fenced.contains(pod) {
         dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());

@@ -134,12 +134,13 @@ fn the_files_of_a_master_and_its_slave() {
          slaveReadEnable=true\n\
          traceOn=false\n";
     assert_eq!(objects.config_of("demo-broker-1-1").unwrap(), slave);
-    // Only the master's file differs.
+    // Of the keys that need a restart, only the master's differ.
+    let with_size = |file: &str| file.replace("traceOn", "totalReplicas=2\ntraceOn");
     assert_eq!(
         sync.config_of("demo-broker-1-0").unwrap(),
-        master.replace("ASYNC_MASTER", "SYNC_MASTER")
+        with_size(master).replace("ASYNC_MASTER", "SYNC_MASTER")
     );
-    assert_eq!(sync.config_of("demo-broker-1-1").unwrap(), slave);
+    assert_eq!(sync.config_of("demo-broker-1-1").unwrap(), with_size(slave));
     let specs = |objects: &DesiredKubeObjects| -> Vec<_> {
         objects
             .stateful_sets

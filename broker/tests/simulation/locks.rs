@@ -1,0 +1,100 @@
+//! Ordered consumers. Each consumer group has an owner of its queue, and a rival.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use protocol::{RemotingCommand, json, request_code as code};
+use tokio::time::sleep;
+
+use crate::client::{Clients, Target};
+use crate::ledger::{TOPIC, now_ms};
+use crate::topology::group_name;
+
+const LOCK_LIFETIME_MS: u64 = 60_000;
+/// Consumers trust a lock for this long. A master that is cut off may renew it for a while.
+const RENEWAL_LIFETIME_MS: u64 = 30_000;
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
+
+fn request(code: i32, target: &Target, group: &str, client: &str) -> RemotingCommand {
+    RemotingCommand::request(code).json_body(&serde_json::json!({
+        "clientId": client,
+        "consumerGroup": group,
+        "mqSet": [{"brokerName": group_name(target.group), "queueId": 0, "topic": TOPIC}],
+    }))
+}
+
+impl Clients {
+    /// Whether it is granted; `None` without a successful response.
+    async fn try_lock(&self, target: &Target, group: &str, client: &str) -> Option<bool> {
+        let lock = request(code::LOCK_BATCH_MQ, target, group, client);
+        let response = self.call(target, lock).await?;
+        Some(!json::parse(&response.body).unwrap()["lockOKMQSet"][0].is_null())
+    }
+
+    async fn lock_as_owner(&self, target: &Target, group: &str) {
+        let asked_at_ms = now_ms();
+        if self.try_lock(target, group, "owner").await == Some(true) {
+            tracing::info!("the lock of {group} is granted");
+            let mut ledger = self.ledger.lock();
+            if !ledger.expectations.may_lose_state {
+                ledger
+                    .group(target.group)
+                    .locks
+                    .entry(group.to_owned())
+                    .and_modify(|until| *until = (*until).max(asked_at_ms + RENEWAL_LIFETIME_MS))
+                    .or_insert(asked_at_ms + LOCK_LIFETIME_MS);
+            }
+        }
+    }
+
+    async fn lock_as_rival(&self, target: &Target, (group, held_until_ms): (String, u64)) {
+        assert!(
+            self.try_lock(target, &group, "rival").await != Some(true) || now_ms() >= held_until_ms,
+            "two consumers have the lock of one queue: {group}"
+        );
+    }
+
+    /// The owner of a new group locks its queue, and the rival of an older group tries it.
+    pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
+        let locks = self.ledger.lock().group(target.group).locks.clone();
+        self.lock_as_owner(target, &group).await;
+        if let Some(lock) = fastrand::choice(locks) {
+            self.lock_as_rival(target, lock).await;
+        }
+    }
+
+    /// Renews a lock for ever, at the same address.
+    pub(crate) async fn keep_lock(&self, target: &Target, group: String) {
+        loop {
+            self.lock_as_owner(target, &group).await;
+            sleep(RENEWAL_INTERVAL).await;
+        }
+    }
+
+    pub(crate) async fn lock_and_unlock(&self, target: &Target, group: String) {
+        let unlock = request(code::UNLOCK_BATCH_MQ, target, &group, "owner");
+        if self.ledger.lock().expectations.keeps_commits
+            && self.try_lock(target, &group, "owner").await == Some(true)
+            && self.call(target, unlock).await.is_some()
+        {
+            tracing::info!("the lock of {group} is released");
+            self.ledger.lock().group(target.group).unlocked.push(group);
+        }
+    }
+
+    /// Rivals get exactly the queues that were unlocked.
+    pub(crate) async fn check_locks(&self, target: &Target) {
+        let locks = self.ledger.lock().group(target.group).locks.clone();
+        join_all(
+            locks
+                .into_iter()
+                .map(|lock| self.lock_as_rival(target, lock)),
+        )
+        .await;
+        let unlocked = std::mem::take(&mut self.ledger.lock().group(target.group).unlocked);
+        for group in unlocked {
+            let is_granted = self.try_lock(target, &group, "rival").await;
+            assert_ne!(is_granted, Some(false), "a lock has returned: {group}");
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Debug assertions that the task of a connection does not block.
+
+use std::cell::Cell;
+
+thread_local! {
+    pub(crate) static MAY_BLOCK: Cell<bool> = const { Cell::new(true) };
+}
+
+/// While it lives, [`debug_assert_may_block`] fails on this thread. Do not hold it across an
+/// `await`. It does nothing without debug assertions.
+#[derive(Debug)]
+#[must_use]
+pub struct NonBlockingGuard(bool);
+
+impl NonBlockingGuard {
+    #[inline]
+    pub fn enter() -> Self {
+        Self(cfg!(debug_assertions) && MAY_BLOCK.replace(false))
+    }
+}
+
+impl Drop for NonBlockingGuard {
+    #[inline]
+    fn drop(&mut self) {
+        if cfg!(debug_assertions) {
+            MAY_BLOCK.set(self.0);
+        }
+    }
+}
+
+/// Comes before a sleep, a sync, or a wait for one.
+#[inline]
+#[track_caller]
+pub fn debug_assert_may_block() {
+    debug_assert!(MAY_BLOCK.get(), "the task of a connection blocks");
+}
