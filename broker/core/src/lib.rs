@@ -30,4 +30,4 @@ pub mod transaction;
 #[doc(hidden)]
 pub mod fuzz;
 
-pub use state::BrokerState;
+pub use state::{BrokerState, LogEnd};

@@ -58,6 +58,14 @@ const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reports of slaves wake no blocked thread, so it looks at them in this interval.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// The end of the commit log at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct LogEnd {
+    /// [`PendingSendAckTable::epoch`]
+    epoch: u64,
+    offset: u64,
+}
+
 /// Why a record of the broker is not known to be as safe as an acknowledged message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurabilityError {
@@ -393,7 +401,7 @@ impl BrokerState {
         &self,
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        let (epoch, is_master) = (self.acks.epoch(), self.node.is_master());
+        let (before, is_master) = (self.log_end(), self.node.is_master());
         if !is_master && (self.node.elects_master() || self.node.role.role() != ReplicaRole::Slave)
         {
             return Err(DurabilityError::NotMaster.into());
@@ -406,33 +414,47 @@ impl BrokerState {
         let result = result?;
         if is_master {
             self.state_log.flush().map_err(DurabilityError::from)?;
-            self.wait_durable(self.store.appended(), epoch)?;
-            self.wait_metadata_durable(epoch)?;
+            self.wait_durable(self.store.appended(), before.epoch)?;
+            self.wait_metadata_durable(before)?;
         }
         Ok(result)
     }
 
-    /// The same wait for changes of topics, groups and users, outside of a dledger group. `epoch`
-    /// is [`PendingSendAckTable::epoch`] from before them.
-    pub async fn confirm_metadata(self: &Arc<Self>, epoch: u64) -> Result<(), DurabilityError> {
-        if self.metadata.committer.is_shared() {
-            return Ok(());
+    /// Call this before a change, for [`Self::confirm_metadata`].
+    pub fn log_end(&self) -> LogEnd {
+        LogEnd {
+            epoch: self.acks.epoch(),
+            offset: self.store.appended(),
         }
+    }
+
+    /// The wait of [`Self::change_state`], for changes of topics, groups and users. In a dledger
+    /// group, the caller must also wait for the committer.
+    pub async fn confirm_metadata(self: &Arc<Self>, before: LogEnd) -> Result<(), DurabilityError> {
         let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
         // If the pool refuses, the sender is dropped.
         let _ = self.pools.blocking.run(move || {
-            let _ = sender.send(state.wait_metadata_durable(epoch));
+            let _ = sender.send(state.wait_metadata_durable(before));
         });
         receiver.await.unwrap_or(Err(DurabilityError::Unconfirmed))
     }
 
     /// These records are also synced with `ASYNC_FLUSH`, as Apache's broker syncs its files.
-    fn wait_metadata_durable(&self, epoch: u64) -> Result<(), DurabilityError> {
+    fn wait_metadata_durable(&self, before: LogEnd) -> Result<(), DurabilityError> {
         let end = self.state_log.flush_metadata()?;
         if !self.store.wait_flushed(end, INNER_PUT_TIMEOUT) {
             return Err(DurabilityError::Unconfirmed);
         }
-        self.wait_durable(end, epoch).map(drop)
+        if !self.node.elects_master() {
+            return self.wait_durable(end, before.epoch).map(drop);
+        }
+        // A replaced master may find nothing to change in its old tables. Only a record that is
+        // confirmed after the request has arrived shows that they are current (Raft paper, section 8).
+        if self.store.appended() == before.offset {
+            self.state_log.append_no_op()?;
+        }
+        self.wait_durable(end.max(before.offset + 1), before.epoch)
+            .map(drop)
     }
 
     /// How durable a record that ends here must be before its response, and the response code.

@@ -39,11 +39,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::config::broker::BrokerConfig;
-use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
 use broker_core::metadata::committer::MetadataCommitEpoch;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::{BrokerState, LogEnd};
 use bytes::BytesMut;
 use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
 use protocol::command::ReplyTarget;
@@ -313,7 +313,7 @@ fn dispatch(
     }
     let before = route.wait_for_metadata.then(|| MetadataWait {
         since: broker.metadata.committer.current_version(),
-        log_epoch: route.on_master.then(|| broker.acks.epoch()),
+        log_end: route.on_master.then(|| broker.log_end()),
     });
     match route.serve {
         RequestCodeHandler::Inline(serve) => {
@@ -393,7 +393,7 @@ struct MetadataWait {
     since: MetadataCommitEpoch,
     /// For [`BrokerState::confirm_metadata`]. A heartbeat has none: it must not wait for a slave,
     /// and the next one creates again what was lost.
-    log_epoch: Option<u64>,
+    log_end: Option<LogEnd>,
 }
 
 /// Sends a successful response only when the changes since `before` are durable and the name
@@ -409,15 +409,15 @@ fn respond_after_metadata(
     let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {
         return respond_inline(&reply, out);
     };
-    if before.log_epoch.is_none() && broker.is_metadata_published(before.since) {
+    if before.log_end.is_none() && broker.is_metadata_published(before.since) {
         return respond_inline(&reply, out);
     }
     let target = request.reply_key();
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     runtime::task::spawn(async move {
         let confirmed = async {
-            if let Some(epoch) = before.log_epoch {
-                broker.confirm_metadata(epoch).await?;
+            if let Some(log_end) = before.log_end {
+                broker.confirm_metadata(log_end).await?;
             }
             broker.wait_for_metadata(before.since).await?;
             Ok(())

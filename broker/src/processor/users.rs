@@ -47,9 +47,9 @@ pub(super) async fn change(
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {
             let before = broker.metadata.committer.current_version();
-            let epoch = broker.acks.epoch();
+            let log_end = broker.log_end();
             let response = make(&broker, from, &request)?;
-            broker.confirm_metadata(epoch).await?;
+            broker.confirm_metadata(log_end).await?;
             broker.metadata.committer.wait_committed(before).await?;
             Ok(response)
         }

@@ -1,5 +1,7 @@
 //! Episodes that few histories draw, or that promise more than a history checks.
 
+use std::sync::Arc;
+
 use harness::simulation::{run_seeds, selected_seeds};
 
 use crate::applications::Application;
@@ -144,6 +146,39 @@ fn a_route_keeps_its_master_until_the_successor_has_registered() {
             Fault::WaitMs(4_000),
         ]));
         assert_eq!(history.master(0), slave);
+    });
+}
+
+/// Its successor may have other tables.
+#[test]
+fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
+    run_seeds(selected_seeds(0..10), |seed| {
+        let topology = Topology {
+            authenticates: true,
+            ..Topology::of([Mode::DLedger, Mode::FailoverAsync][seed as usize % 2])
+        };
+        let mut history = History::start(topology, seed);
+        let master = history.master(0);
+        let change = |history: &mut History| {
+            let clients = Arc::clone(&history.workload.clients);
+            let address = history.cluster.address(master);
+            history.cluster.block_on(async move {
+                let admin = &clients.admin;
+                match seed / 2 % 5 {
+                    0 => admin.delete_user(&address, "x").await.is_ok(),
+                    1 => admin.delete_topic_in_broker(&address, "x").await.is_ok(),
+                    2 => (admin.delete_subscription_group(&address, "x", true).await).is_ok(),
+                    3 => clients.create_topic(&address, "x", "").await,
+                    _ => clients.create_group(&address, "x").await,
+                }
+            })
+        };
+        assert!(change(&mut history) && change(&mut history));
+        history.idle(1_000);
+        let mut others = topology.servers();
+        others.retain(|id| *id != master);
+        history.apply(&Fault::Links(vec![master], others, LinkFault::Stall));
+        assert!(!change(&mut history), "an isolated master has confirmed");
     });
 }
 

@@ -125,6 +125,12 @@ impl Outbox {
         self.begun = sent > 0 && sent < frames.len();
         sent
     }
+
+    /// Whether another thread has written to the socket since the last call, or has queued a frame
+    /// that is next to be written.
+    fn take_activity(&mut self) -> bool {
+        std::mem::take(&mut self.sent) || self.unsent == 0 && !self.frames.is_empty()
+    }
 }
 
 /// State that all connections of a server or client share.
@@ -845,7 +851,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 ConnectionEvent::Outbox | ConnectionEvent::Grown => {}
                 ConnectionEvent::Timer => {
                     let now = Instant::now();
-                    if std::mem::take(&mut self.connection.outbox.lock().sent) {
+                    if self.connection.outbox.lock().take_activity() {
                         self.active = now;
                     }
                     if self.draining.is_some_and(|until| until <= now) {

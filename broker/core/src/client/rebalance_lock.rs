@@ -3,7 +3,7 @@
 //! closes, as in upstream's `RebalanceLockManager`.
 //!
 //! In a group that elects its master, the holders are a part of the [state log](crate::state_log).
-//! Renewals are not: a new master renews all locks.
+//! Timely renewals are not: a new master renews all locks.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -357,7 +357,9 @@ mod tests {
         master.try_lock_batch("G", &[queue(1), queue(2), queue(3)], "c1", ms(0));
         master.confirm_grants(master.unconfirmed_grants().unwrap());
         next.apply(master.take_unlogged(), false, ms(0));
-        master.try_lock_batch("G", &[queue(0), queue(1)], "c1", ms(50_000));
+        for renewed_ms in [20_000, 40_000, 60_000] {
+            master.try_lock_batch("G", &[queue(0), queue(1)], "c1", ms(renewed_ms));
+        }
         assert!(!master.has_unlogged() && master.unconfirmed_grants().is_none());
         master.unlock_batch("G", &[queue(2)], "c1");
         master.remove_expired(ms(100_000));

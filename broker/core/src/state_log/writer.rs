@@ -72,6 +72,15 @@ impl StateLog {
         Ok(inner.metadata_end)
     }
 
+    /// Appends a record without rows.
+    pub(crate) fn append_no_op(&self) -> Result<(), PutError> {
+        let mut inner = self.inner.lock();
+        self.prepare_append(&mut inner)?;
+        let appended = self.write_record(StateRecordKind::Changes, record::NO_ROWS)?;
+        inner.change_bytes += appended.end - appended.phy_offset;
+        Ok(())
+    }
+
     /// Whether [`Self::flush_metadata`] has something to append. Does not block.
     pub fn has_unlogged_metadata(&self) -> bool {
         self.unlogged_metadata_count() > 0

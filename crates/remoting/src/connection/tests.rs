@@ -229,6 +229,14 @@ async fn an_idle_connection_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_frame_that_is_queued_as_the_idle_time_ends_is_sent() {
+    let mut rig = rig(ServerConfig::default(), 1 << 16);
+    tokio::time::sleep(ServerConfig::default().idle).await;
+    assert!(rig.connection.send(&request(ECHO, 7, b"x")));
+    assert_eq!(read_frame(&mut rig.peer).await.opaque, 7);
+}
+
+#[tokio::test(start_paused = true)]
 async fn traffic_keeps_a_connection_open() {
     let mut rig = rig(ServerConfig::default(), 1 << 16);
     for opaque in 0..10 {
