@@ -157,6 +157,12 @@ pub(crate) fn update_consumer_offset(
         queue_of(broker, request)?,
     );
     let offset = request.number::<i64>("commitOffset")?;
+    if crate::forward::is_isolated(broker) {
+        return Err(RequestError::new(
+            response_code::SERVICE_NOT_AVAILABLE,
+            "this master is cut off from its group, and may have been replaced",
+        ));
+    }
     let proposed_at = request.number(metadata_sync::STATE_LOG_POSITION).ok();
     if proposed_at.is_some_and(|position| broker.state_log.is_stale(position)) {
         return Err(RequestError::system_error(

@@ -417,6 +417,8 @@ fn respond_after_metadata(
     runtime::task::spawn(async move {
         let confirmed = async {
             if let Some(log_end) = before.log_end {
+                let committer = &broker.metadata.committer;
+                committer.wait_committed(before.since).await?;
                 broker.confirm_metadata(log_end).await?;
             }
             broker.wait_for_metadata(before.since).await?;

@@ -49,8 +49,8 @@ pub(super) async fn change(
             let before = broker.metadata.committer.current_version();
             let log_end = broker.log_end();
             let response = make(&broker, from, &request)?;
-            broker.confirm_metadata(log_end).await?;
             broker.metadata.committer.wait_committed(before).await?;
+            broker.confirm_metadata(log_end).await?;
             Ok(response)
         }
         (ReplicaRole::Slave, Some(master)) => {

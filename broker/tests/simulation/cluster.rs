@@ -322,10 +322,14 @@ impl Cluster {
     /// Lets other files fill the disk. When nothing is left, only files that have their space
     /// already can be written.
     pub(crate) fn fill_disk(&mut self, id: ServerId, percent: u64) {
+        let lacks_spare_files = self.topology.lacks_spare_files;
         let volume = &self.server(id).volume;
         volume.set_used_percent(percent);
         // These do not go through the store's `Disk`. A directory in their place fails them.
         for name in ["epochFileCheckpoint.tmp", "memberState.tmp"] {
+            if lacks_spare_files {
+                let _ = fs::remove_file(volume.root.join(name).with_extension("spare"));
+            }
             let _ = match percent {
                 100 => fs::create_dir_all(volume.root.join(name)),
                 _ => fs::remove_dir(volume.root.join(name)),

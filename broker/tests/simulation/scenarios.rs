@@ -5,11 +5,12 @@ use std::sync::Arc;
 use harness::simulation::{run_seeds, selected_seeds};
 
 use crate::applications::Application;
+use crate::client::consumer_group;
 use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::history::{History, RECOVERY_LIMIT_MS};
-use crate::ledger::{ORDERED_TOPIC, ResourceKind};
-use crate::topology::{Mode, ServerId, Topology};
+use crate::ledger::{ORDERED_TOPIC, ResourceKind, TOPIC};
+use crate::topology::{Mode, ServerId, Topology, group_name};
 use crate::workload::Operation;
 
 /// A settled group, its master, and one of its slaves.
@@ -179,6 +180,113 @@ fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
         others.retain(|id| *id != master);
         history.apply(&Fault::Links(vec![master], others, LinkFault::Stall));
         assert!(!change(&mut history), "an isolated master has confirmed");
+    });
+}
+
+fn accept_loss(history: &mut History) {
+    history.eventually(RECOVERY_LIMIT_MS, |clients, _| async move {
+        clients.admin.promote(&group_name(0), None, true).await?;
+        Ok(())
+    });
+    history.apply(&Fault::IdleMs(0));
+    history.await_sends(RECOVERY_LIMIT_MS);
+}
+
+#[test]
+fn a_forced_election_outranks_epochs_that_the_controller_has_lost() {
+    run_seeds(selected_seeds(0..4), |seed| {
+        use Fault::*;
+        let (mut history, master, slave) = start(Mode::FailoverPreferred, seed);
+        let name_servers = history.cluster.topology.name_servers();
+        let on_all = |fault: fn(ServerId) -> Fault| name_servers.iter().copied().map(fault);
+        let mut faults = Vec::from_iter(on_all(TakeSnapshot));
+        faults.extend([Stop(slave), AwaitExits]);
+        for _ in 0..3 {
+            faults.extend([Recover(master), IdleMs(2_000), Kill(master)]);
+        }
+        faults.extend(on_all([EmptyVolume, RestoreSnapshot][seed as usize % 2]));
+        faults.extend(on_all(Recover).chain([Recover(slave), IdleMs(5_000)]));
+        faults.iter().for_each(|fault| history.apply(fault));
+        accept_loss(&mut history);
+        history.idle(4_000);
+        if seed % 4 >= 2 {
+            history.apply(&Kill(slave));
+        }
+        for id in [master, slave] {
+            history.apply(&Recover(id));
+        }
+        history.settle();
+    });
+}
+
+#[test]
+fn the_only_complete_log_is_copied_from_a_full_disk() {
+    run_seeds(selected_seeds(0..3), |seed| {
+        use Fault::*;
+        let topology = Topology {
+            lacks_spare_files: seed % 3 == 2,
+            ..Topology::of(Mode::FailoverPreferred)
+        };
+        let mut history = History::start(topology, seed);
+        let master = history.master(0);
+        let slave = ServerId::Broker(0, 1 - master.ordinal());
+        let loss = [EmptyVolume, PowerCut, PowerCut][seed as usize % 3](master);
+        for fault in [
+            IdleMs(15_000),
+            FillDisk(slave, 100),
+            IdleMs(12_000),
+            loss,
+            Recover(master),
+        ] {
+            history.apply(&fault);
+        }
+        if topology.lacks_spare_files {
+            history.idle(RECOVERY_LIMIT_MS);
+            let status = history.cluster.readiness(master).unwrap().unwrap_err();
+            assert!(status.contains("--accept-loss"), "{status}");
+            accept_loss(&mut history);
+        }
+        history.await_sends(RECOVERY_LIMIT_MS);
+        history.apply(&FillDisk(slave, 0));
+        history.settle();
+    });
+}
+
+#[test]
+fn a_master_that_reaches_the_controller_but_cannot_register_hands_over() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::FailoverPreferred, seed);
+        let (admin, address) = (
+            history.workload.clients.admin.clone(),
+            history.cluster.address(master),
+        );
+        let closed_ports = history.cluster.topology.name_server_list(1);
+        let change = [("namesrvAddr".to_owned(), closed_ports)].into();
+        let update = async move { admin.update_broker_config(&address, &change).await };
+        history.cluster.block_on(update).unwrap();
+        history.idle(RECOVERY_LIMIT_MS);
+        assert_eq!(history.master(0), slave);
+    });
+}
+
+#[test]
+fn a_master_that_knows_of_its_isolation_takes_no_offsets() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::FailoverPreferred, seed);
+        let others = [history.cluster.topology.name_servers(), vec![slave]].concat();
+        history.apply(&Fault::Links(vec![master], others, LinkFault::Stall));
+        history.idle(5_000);
+        let (admin, address) = (
+            history.workload.clients.admin.clone(),
+            history.cluster.address(master),
+        );
+        let commit = async move {
+            admin
+                .update_consumer_offset(&address, &consumer_group(0), TOPIC, 0, 0)
+                .await
+        };
+        let refusal = history.cluster.block_on(commit).unwrap_err().to_string();
+        assert!(refusal.contains("may have been replaced"), "{refusal}");
     });
 }
 

@@ -109,6 +109,8 @@ pub(crate) struct Topology {
     pub(crate) authenticates: bool,
     /// During each episode, retention deletes the log files of the earlier ones.
     pub(crate) expires_files: bool,
+    /// On a full disk, a member cannot use its spare files.
+    pub(crate) lacks_spare_files: bool,
 }
 
 impl Topology {
@@ -130,6 +132,7 @@ impl Topology {
             slave_acts: false,
             authenticates: false,
             expires_files: false,
+            lacks_spare_files: false,
         }
     }
 
@@ -159,6 +162,7 @@ impl Topology {
             slave_acts,
             authenticates: rng.u8(..4) == 0,
             expires_files: seed % 5 == 4,
+            lacks_spare_files: seed % 7 < 4,
         }
     }
 

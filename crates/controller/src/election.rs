@@ -23,6 +23,9 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A master that is silent for this many election timeouts is replaced even if its slaves reach it,
 /// because it cannot register either.
 const CUT_OFF_TIMEOUTS: u32 = 2;
+/// A forced election skips this many epochs and versions if a member has not reported: the name
+/// servers may have lost those that it has seen. Compare `--bump-revision` of etcd's restore.
+const FORCED_ELECTION_GAP: u64 = 100_000;
 /// Limit of a name or an address in a report.
 const MAX_TEXT_BYTES: usize = 300;
 /// Limit of ids and epochs, which upstream's requests carry as `int`.
@@ -34,7 +37,9 @@ const MAX_VERSION: u64 = 1 << 53;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeartbeatError {
     /// Two running processes have the same id.
-    #[error("{address} is running as member {id} of this group: give each member its own brokerId")]
+    #[error(
+        "{address} is running as member {id} of this group: give each member its own brokerId above 0"
+    )]
     DuplicateId {
         /// The id.
         id: MemberId,
@@ -61,8 +66,10 @@ pub enum GroupRequestError {
     /// The member sends no heartbeats.
     #[error("member {0} is not running, or cannot reach the controller")]
     NotAlive(MemberId),
-    /// The member is stopping or cannot write.
-    #[error("member {0} cannot be master: it is stopping, or its disk is full or hangs")]
+    /// The member is stopping, or cannot write or register.
+    #[error(
+        "member {0} cannot be master: it is stopping, its disk is full or hangs, or it cannot register"
+    )]
     MayNotLead(MemberId),
     /// The master works, and the member has not caught up.
     #[error(
@@ -363,7 +370,7 @@ impl Controller {
             self.groups.entry(group.to_owned()).or_default().switchover = Some(request);
             return Ok(Promotion::Awaited(id));
         }
-        if let Some(master) = master {
+        if let Some(master) = master.filter(|_| !view.is_master_stuck()) {
             let bytes = master.end.saturating_sub(report.end);
             return Err(GroupRequestError::Behind { id, bytes });
         }
@@ -371,7 +378,12 @@ impl Controller {
         if !accept_loss {
             return Err(GroupRequestError::WouldLose { id, loss });
         }
-        let next = view.elect(report, ElectionReason::Forced, now_ms);
+        let mut next = view.elect(report, ElectionReason::Forced, now_ms);
+        let has_reported = |id| view.sessions.members.contains_key(id);
+        if !row.is_some_and(|row| row.members.keys().all(has_reported)) {
+            next.epoch += FORCED_ELECTION_GAP;
+            next.version += FORCED_ELECTION_GAP;
+        }
         Ok(Promotion::Forced(Box::new(view.change(Some(next))), loss))
     }
 
@@ -470,6 +482,19 @@ impl<'a> GroupView<'a> {
         }
         (report.seen_epoch == row.epoch && report.activity == MemberActivity::Resigned)
             .then_some(ElectionReason::MasterResigned)
+    }
+
+    /// Whether the only eligible member cannot begin an epoch, so that no other one can catch up.
+    fn is_master_stuck(&self) -> bool {
+        self.row().is_some_and(|row| {
+            let may_succeed = |r: &MemberReport| {
+                r.activity == MemberActivity::Following || r.may_lead && is_eligible(row, r)
+            };
+            row.election.reason == ElectionReason::MasterResigned
+                && row.election.previous_master == Some(row.master)
+                && self.master(row).is_some_and(|master| !master.may_lead)
+                && !self.alive().any(may_succeed)
+        })
     }
 
     fn master_silence(&self, row: &GroupState) -> Duration {
@@ -676,11 +701,16 @@ impl<'a> GroupView<'a> {
                 "the first election needs all members, and {missing} have not reported: start them, {remedy}"
             ));
         };
+        let master = row.master;
+        if self.is_master_stuck() {
+            return Some(format!(
+                "only member {master} is in sync, and it cannot serve: free or repair its disk, {remedy}"
+            ));
+        }
         let is_unheard = !self.sessions.members.contains_key(&row.master);
         if self.master(row).is_some() || is_unheard && self.is_listening(row) {
             return None;
         }
-        let master = row.master;
         Some(if self.alive().any(|report| is_eligible(row, report)) {
             format!("member {master}, the master, does not reach the controller")
         } else if self.alive().any(|report| row.in_sync.contains(&report.id)) {

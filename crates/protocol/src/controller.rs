@@ -188,7 +188,7 @@ pub struct MemberReport {
     /// False from an empty volume or a power cut until the member has caught up: it may lack what
     /// it has acknowledged.
     pub is_trusted: bool,
-    /// False while it is stopping, or its disk is full or hangs.
+    /// False while it is stopping, its disk is full or hangs, or no name server registers it.
     pub may_lead: bool,
     /// The highest epoch that it knows of.
     pub seen_epoch: u64,

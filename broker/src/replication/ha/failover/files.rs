@@ -17,6 +17,7 @@ const MAX_KEPT_BYTES: u64 = 64 << 20;
 /// Number of cuts whose bytes are kept.
 const MAX_KEPT_CUTS: usize = 4;
 const COPY_BYTES: u64 = 256 << 10;
+const BLOCK_BYTES: usize = 4 << 10;
 
 /// The content of the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -143,7 +144,9 @@ impl MemberFiles {
     /// For a broker with a fixed role, whose messages belong to no epoch.
     pub(super) fn remove(&self) -> io::Result<()> {
         let paths = [&self.state, &self.epochs_backup(), &self.epochs];
-        paths.into_iter().try_for_each(|path| remove(path))
+        paths
+            .into_iter()
+            .try_for_each(|path| remove(path).and(remove(&spare_path(path))))
     }
 }
 
@@ -173,9 +176,31 @@ fn read<T: Default, E: std::fmt::Display>(
     }
 }
 
+/// Keeps a spare file whose space the next write can use. A member with a full disk must still begin
+/// an epoch if it has the only complete log, so that the others can copy that.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let directory = path.parent().map_or(Ok(()), fs::create_dir_all);
-    (directory.and_then(|()| store::replace_file(path, bytes))).map_err(|e| with_path(path, &e))
+    let (directory, spare) = (path.parent().unwrap_or(Path::new(".")), spare_path(path));
+    let replace_with_spare = || {
+        let mut file = File::options().write(true).open(&spare)?;
+        file.write_all(bytes)?;
+        file.set_len(bytes.len() as u64)?;
+        file.sync_all()?;
+        fs::rename(&spare, path)?;
+        File::open(directory)?.sync_all()
+    };
+    fs::create_dir_all(directory)
+        .and_then(|()| store::replace_file(path, bytes))
+        .or_else(|error| replace_with_spare().map_err(|_| with_path(path, &error)))?;
+    let size = (2 * bytes.len()).next_multiple_of(BLOCK_BYTES);
+    if !fs::metadata(&spare).is_ok_and(|spare| spare.len() >= size as u64) {
+        // The next write tries again.
+        let _ = fs::write(&spare, vec![b'\n'; size]);
+    }
+    Ok(())
+}
+
+fn spare_path(path: &Path) -> PathBuf {
+    path.with_added_extension("spare")
 }
 
 /// Copies a part of the log that is about to be cut off to `truncated/EPOCH-POSITION`. An

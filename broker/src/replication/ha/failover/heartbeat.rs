@@ -18,6 +18,9 @@ use crate::replication::log_health::{CommitLogCapacityMonitor, CommitLogHealthSa
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 /// A master that stops waits this long for name servers that elect their own leader.
 const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
+/// A member may not lead if it reaches the controller, but cannot register for this many election
+/// timeouts: no client would find it.
+const UNREGISTERED_TIMEOUTS: u32 = 3;
 /// Interval and time limit of the questions to other members.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,8 +32,16 @@ pub(super) async fn run(failover: &Failover) {
     let mut health = CommitLogCapacityMonitor::new(&broker.node.settings, Instant::now());
     let (mut leader, mut log_throttle) = (0, LogThrottle::default());
     let mut answered_at = clock.monotonic();
+    let registration = broker.node.registrar.state();
+    let unregistered_limit =
+        broker.node.settings.election_timeout.duration() * UNREGISTERED_TIMEOUTS;
+    let mut unregistered_since = clock.monotonic();
     loop {
+        if registration.registered() > 0 || registration.last_error().is_none() {
+            unregistered_since = clock.monotonic();
+        }
         let may_lead = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
+            && clock.monotonic() - unregistered_since < unregistered_limit
             && broker.node.phase() as u8 <= BrokerLifecyclePhase::Running as u8;
         let replicas = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
         let (log, sent_at) = (store.min_phy_offset()..store.written(), clock.monotonic());
@@ -50,6 +61,7 @@ pub(super) async fn run(failover: &Failover) {
                     .store(keeps_master, Ordering::Release);
             }
             Err(reason) => {
+                unregistered_since = clock.monotonic();
                 if clock.monotonic() - answered_at > QUIET_OUTAGE
                     && log_throttle.record_failure(Instant::now(), &reason)
                 {
