@@ -574,11 +574,16 @@ impl BrokerState {
         Ok(())
     }
 
+    /// Whether this is a master that hears neither the controller nor its slaves.
+    pub fn is_isolated(&self) -> bool {
+        let election = self.election.get();
+        election.is_some_and(|e| e.member().is_isolated(self.node.clock.monotonic()))
+    }
+
     /// Clients try another group after this code, but not after SLAVE_NOT_AVAILABLE.
     #[cold]
     fn too_few_in_sync(&self) -> (i32, String) {
-        let now = self.node.clock.monotonic();
-        if (self.election.get()).is_some_and(|election| election.member().is_isolated(now)) {
+        if self.is_isolated() {
             let remark = "service not available now: this broker reaches neither the controller nor its slaves, and may have been replaced";
             return (response_code::SERVICE_NOT_AVAILABLE, remark.to_owned());
         }

@@ -317,16 +317,10 @@ pub(crate) fn prepare_transfer(broker: &BrokerState) {
     }
 }
 
-/// Whether this is a master that hears neither the controller nor its slaves.
-pub(crate) fn is_isolated(broker: &BrokerState) -> bool {
-    let election = broker.election.get();
-    election.is_some_and(|e| e.member().is_isolated(broker.node.clock.monotonic()))
-}
-
 /// Whether an elected master may have a successor without knowing it.
 pub(crate) fn may_be_replaced(broker: &BrokerState) -> bool {
     broker.node.elects_master()
-        && (is_isolated(broker) || broker.clients.forwarding.was_frozen(Instant::now()))
+        && (broker.is_isolated() || broker.clients.forwarding.was_frozen(Instant::now()))
 }
 
 /// Refuses a request from a [`MasterLink`] to an address that another group has taken over.

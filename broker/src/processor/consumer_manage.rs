@@ -157,7 +157,7 @@ pub(crate) fn update_consumer_offset(
         queue_of(broker, request)?,
     );
     let offset = request.number::<i64>("commitOffset")?;
-    if crate::forward::is_isolated(broker) {
+    if broker.is_isolated() {
         return Err(RequestError::new(
             response_code::SERVICE_NOT_AVAILABLE,
             "this master is cut off from its group, and may have been replaced",

@@ -60,7 +60,7 @@ pub use error::{NotWritableReason, PutError, StoreError};
 pub use fs::disk::{Disk, DiskUsage, RealDisk};
 pub use fs::platform::memory_bytes;
 pub use fs::private_dir::ensure_private_dir;
-pub use fs::slot_file::{DoubleBufferedFile, replace_file};
+pub use fs::slot_file::{DoubleBufferedFile, replace_file, sync_parent_dir};
 pub use java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
 pub use light_queue_map::LightQueueMap;
 pub use log_files::{

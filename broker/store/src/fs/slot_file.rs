@@ -32,7 +32,12 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_parent_dir(path)
 }
 
-fn sync_parent_dir(path: &Path) -> io::Result<()> {
+/// Makes the creation, renaming or removal of this file durable.
+///
+/// # Errors
+///
+/// If its directory cannot be opened or synced.
+pub fn sync_parent_dir(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|p| !p.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }

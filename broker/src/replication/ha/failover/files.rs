@@ -155,7 +155,7 @@ fn remove(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::remove_file(path).map_err(|error| with_path(path, &error))?;
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+    store::sync_parent_dir(path)
 }
 
 fn with_path(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
@@ -186,7 +186,7 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
         file.set_len(bytes.len() as u64)?;
         file.sync_all()?;
         fs::rename(&spare, path)?;
-        File::open(directory)?.sync_all()
+        store::sync_parent_dir(path)
     };
     fs::create_dir_all(directory)
         .and_then(|()| store::replace_file(path, bytes))
