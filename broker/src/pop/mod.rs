@@ -893,6 +893,10 @@ impl<'a> PopCollector<'a> {
         };
         let times = (self.pop_time, self.until());
         let change = leases.lease(&offsets, next, times, Some(order));
+        if let Some(PopLeaseChange::Leased { id, .. }) = &change {
+            // Consumers build their handles from the response's time. It has only this batch.
+            self.pop_time = id.pop_time;
+        }
         self.add(id, change, offsets, repeats, 0);
     }
 

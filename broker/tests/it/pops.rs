@@ -759,6 +759,38 @@ async fn the_mode_of_a_new_group_can_be_set_if_groups_are_created_automatically(
     }
 }
 
+struct StoppedClock(i64);
+
+impl Clock for StoppedClock {
+    fn now_ms(&self) -> i64 {
+        self.0
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attempt_that_is_repeated_within_a_millisecond_gets_a_valid_handle() {
+    let clock = Arc::new(StoppedClock(SystemClock.now_ms()));
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = small_config(directory.path());
+    config.broker_name = "broker-a".to_owned();
+    let settings = BrokerSettings::new(config).unwrap();
+    let broker = broker::Broker::start_with_clock(settings, clock)
+        .await
+        .unwrap();
+    let client = RecordingClient::of(&broker);
+    client.create_topic("T", 1).await;
+    client.create_group("G").await;
+    client.produce("T", 0, "0", "").await;
+    let request = pop_request("G", "T", "1", LONG)
+        .with_ext("order", "true")
+        .with_ext("attemptId", "a");
+    client.send(request.clone()).await;
+    let again = messages("G", &client.send(request).await);
+    acknowledge(&client, "G", &again[0]).await;
+    assert_eq!(broker.state.metadata.offsets.query("G", "T", 0), Some(1));
+    broker.shutdown().await;
+}
+
 /// A clock on which hours pass at once.
 #[derive(Default)]
 struct JumpingClock(AtomicU64);
