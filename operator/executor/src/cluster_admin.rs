@@ -400,8 +400,8 @@ impl RemotingClusterAdmin {
         &self,
         target: &NameServerToInspect,
     ) -> Option<(ObservedServerStatus, ClusterInfo)> {
-        let config = self.admin.name_server_config(&target.address).await.ok()?;
-        let table = self.admin.cluster_info_of(&target.address).await.ok()?;
+        let config = observed(self.admin.name_server_config(&target.address).await)?;
+        let table = observed(self.admin.cluster_info_of(&target.address).await)?;
         let controller = if is_on(&config, ENABLE_CONTROLLER) {
             self.through(&target.address).controller_groups().await.ok()
         } else {
@@ -431,11 +431,11 @@ impl RemotingClusterAdmin {
         target: &BrokerToInspect,
         tables: &[ClusterInfo],
     ) -> Option<ObservedServerStatus> {
-        let config = self.admin.broker_config(&target.address).await.ok()?;
+        let config = observed(self.admin.broker_config(&target.address).await)?;
         if !is_expected_broker(&config.values, target) {
             return None;
         }
-        let runtime = self.admin.broker_runtime_info(&target.address).await.ok()?;
+        let runtime = observed(self.admin.broker_runtime_info(&target.address).await)?;
         // While failover is turned on or off, only the broker knows its mode.
         let has_failover = is_on(&config.values, ENABLE_CONTROLLER_MODE);
         let replication = match target.copies {
@@ -494,6 +494,13 @@ impl RemotingClusterAdmin {
             ..ObservedServerStatus::default()
         })
     }
+}
+
+/// The status only says that a server does not answer, so the reason is logged.
+fn observed<T>(response: admin::Result<T>) -> Option<T> {
+    response
+        .inspect_err(|error| tracing::info!(%error, "cannot observe a server"))
+        .ok()
 }
 
 fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
