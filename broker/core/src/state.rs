@@ -395,28 +395,22 @@ impl BrokerState {
 
     /// Runs an administrative change of offsets, request modes or deletions, and waits until its
     /// record is as safe as a send. A synchronous master without a slave does not wait for one,
-    /// because consumption goes on without it. On a slave with a fixed role the change stays
-    /// local. Blocks.
+    /// because consumption goes on without it. Blocks.
     pub fn change_state<T, E: From<DurabilityError>>(
         &self,
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        let (before, is_master) = (self.log_end(), self.node.is_master());
-        if !is_master && (self.node.elects_master() || self.node.role.role() != ReplicaRole::Slave)
-        {
+        let before = self.log_end();
+        if !self.node.is_master() {
             return Err(DurabilityError::NotMaster.into());
         }
         let result = change();
-        if is_master {
-            // The role may have ended while the change waited.
-            self.state_log.discard_unlogged();
-        }
+        // The role may have ended while the change waited.
+        self.state_log.discard_unlogged();
         let result = result?;
-        if is_master {
-            self.state_log.flush().map_err(DurabilityError::from)?;
-            self.wait_durable(self.store.appended(), before.epoch)?;
-            self.wait_metadata_durable(before)?;
-        }
+        self.state_log.flush().map_err(DurabilityError::from)?;
+        self.wait_durable(self.store.appended(), before.epoch)?;
+        self.wait_metadata_durable(before)?;
         Ok(result)
     }
 

@@ -185,7 +185,7 @@ impl RequestDispatchEntry {
                     .as_deref()
                     .map_or_else(String::new, |address| format!(" ({address})"));
                 Err(RequestError::system_error(format!(
-                    "this broker is a slave: topics and groups are changed on its master{master}, from which it copies them"
+                    "this broker is a slave: make this change on its master{master}, from which it is copied"
                 )))
             }
             ReplicaRole::Undecided => {
@@ -406,7 +406,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::both(A::GET)),
     RequestDispatchEntry::blocking(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
-        .forward(ForwardPolicy::Always)
+        .on_master()
         .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
         .needs(RequiredPermission::both(A::GET)),
@@ -414,7 +414,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::INVOKE_BROKER_TO_RESET_OFFSET,
         reset_offset::reset_offset,
     )
-    .forward(ForwardPolicy::Always)
+    .on_master()
     .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::blocking(
         code::QUERY_CORRECTION_OFFSET,

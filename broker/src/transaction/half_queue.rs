@@ -127,11 +127,15 @@ impl MessageAppender<'_> {
         Ok(self.ended(seen.no_wait, appended.end))
     }
 
-    /// The response waits until the decision is as durable as a normal message. Its code never
-    /// reports a missing slave: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is
-    /// not the master.
+    /// The response waits until the decision is as durable as a normal message. It also waits for a
+    /// slave that is missing: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is not
+    /// the master.
     fn ended(&self, no_wait: bool, end: u64) -> EndedTransaction {
-        let (level, _) = self.broker.ack_level(self.config, no_wait, end);
+        let level = match self.broker.ack_level(self.config, no_wait, end) {
+            (level, response_code::SUCCESS) => level,
+            (SendAckLevel::Flushed, _) => SendAckLevel::FlushedReplicated,
+            _ => SendAckLevel::Replicated,
+        };
         EndedTransaction { end, level }
     }
 }

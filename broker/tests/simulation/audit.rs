@@ -40,7 +40,7 @@ pub(crate) async fn settled_master(
                 let status = admin.dledger_status(address).await?;
                 let is_leader = status.state == protocol::body::DLedgerState::Leader;
                 let mut all = status.members.iter();
-                let is_complete = all.all(|m| m.sure && m.recently_active);
+                let is_complete = all.all(|m| m.sure && m.recently_active && m.may_lead);
                 ensure!(is_complete || !is_leader, "not in sync: {status:?}");
                 is_leader
             }
@@ -234,7 +234,12 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
         for (&(topic, queue_id), ids) in &content.queues {
             for (offset, &id) in ids.iter().enumerate() {
                 let before = places.insert(id, (group, offset));
-                assert_eq!(before, None, "a message is stored twice: {id}");
+                let may_have_escaped =
+                    |(other, _)| other != group && ledger.at_least_once.contains(&id);
+                assert!(
+                    before.is_none_or(may_have_escaped),
+                    "a message is stored twice: {id}"
+                );
                 if topic == ORDERED_TOPIC {
                     let owner = owners.entry(message_group(id)).or_insert((group, queue_id));
                     assert_eq!(*owner, (group, queue_id), "a message group has moved: {id}");

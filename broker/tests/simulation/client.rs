@@ -266,6 +266,9 @@ impl Clients {
         };
         let mut ledger = self.ledger.lock();
         ledger.end_send(id, &target.address, outcome);
+        if ledger.expectations.may_repeat_deferred {
+            ledger.at_least_once.insert(id);
+        }
         if is_half {
             ledger.sends[id].outcome = SendOutcome::Refused("not committed".to_owned());
         }

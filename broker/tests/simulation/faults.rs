@@ -228,6 +228,19 @@ impl Episode {
         })
     }
 
+    /// Whether it cuts such a master off from both a slave and a name server.
+    pub(crate) fn isolates_fixed_master(&self) -> bool {
+        self.faults().any(|fault| {
+            let Fault::Links(from, to, _) = fault else {
+                return false;
+            };
+            let is_cut = |group| to.iter().any(|id| id.group() == group);
+            is_cut(None)
+                && (from.iter())
+                    .any(|id| matches!(id, ServerId::Broker(_, 0)) && is_cut(id.group()))
+        })
+    }
+
     pub(crate) fn cuts_only_name_servers_off(&self) -> bool {
         matches!(
             Vec::from_iter(self.faults())[..],

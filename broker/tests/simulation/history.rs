@@ -393,6 +393,7 @@ impl History {
             may_show_older_offsets: episode.is_blackout(topology)
                 || episode.cuts_power() && !topology.mode.elects_master(),
             may_lose_audited: episode.cuts_power(),
+            may_repeat_deferred: topology.escapes() && episode.isolates_fixed_master(),
             keeps_commits: episode.is_planned(),
             ..Expectations::default()
         };

@@ -97,6 +97,8 @@ pub(crate) struct Expectations {
     pub(crate) may_lose_audited: bool,
     /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
     pub(crate) may_show_older_offsets: bool,
+    /// A slave may act for a master that is cut off but still runs. Both deliver what falls due.
+    pub(crate) may_repeat_deferred: bool,
     /// Offsets stay from their commit on, and not only from the next record of the state log.
     pub(crate) keeps_commits: bool,
     /// The same for commits to these slaves, while their master with a fixed role is away.
@@ -110,6 +112,8 @@ pub(crate) struct Expectations {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) sends: Vec<SendRecord>,
+    /// Deferred messages that may be stored once in each group.
+    pub(crate) at_least_once: BTreeSet<MessageId>,
     pub(crate) groups: BTreeMap<u8, GroupLedger>,
     pub(crate) expectations: Expectations,
     /// When each machine last had the master with the highest term of its group.

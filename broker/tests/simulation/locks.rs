@@ -31,18 +31,15 @@ impl Clients {
         Some(!json::parse(&response.body).unwrap()["lockOKMQSet"][0].is_null())
     }
 
-    async fn lock_as_owner(&self, target: &Target, group: &str) {
+    async fn lock_as_owner(&self, target: &Target, group: &str, lifetime_ms: u64) {
         let asked_at_ms = now_ms();
         if self.try_lock(target, group, "owner").await == Some(true) {
             tracing::info!("the lock of {group} is granted");
             let mut ledger = self.ledger.lock();
             if !ledger.expectations.may_lose_state {
-                ledger
-                    .group(target.group)
-                    .locks
-                    .entry(group.to_owned())
-                    .and_modify(|until| *until = (*until).max(asked_at_ms + RENEWAL_LIFETIME_MS))
-                    .or_insert(asked_at_ms + LOCK_LIFETIME_MS);
+                let locks = &mut ledger.group(target.group).locks;
+                let until = locks.entry(group.to_owned()).or_default();
+                *until = (*until).max(asked_at_ms + lifetime_ms);
             }
         }
     }
@@ -57,7 +54,7 @@ impl Clients {
     /// The owner of a new group locks its queue, and the rival of an older group tries it.
     pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
         let locks = self.ledger.lock().group(target.group).locks.clone();
-        self.lock_as_owner(target, &group).await;
+        self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
         if let Some(lock) = fastrand::choice(locks) {
             self.lock_as_rival(target, lock).await;
         }
@@ -65,9 +62,11 @@ impl Clients {
 
     /// Renews a lock for ever, at the same address.
     pub(crate) async fn keep_lock(&self, target: &Target, group: String) {
+        self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
         loop {
-            self.lock_as_owner(target, &group).await;
             sleep(RENEWAL_INTERVAL).await;
+            self.lock_as_owner(target, &group, RENEWAL_LIFETIME_MS)
+                .await;
         }
     }
 

@@ -95,6 +95,37 @@ fn an_empty_synchronous_master_waits_for_a_slave_that_is_not_registered() {
 }
 
 #[test]
+fn a_synchronous_master_confirms_no_commit_without_its_slave() {
+    run_seeds(selected_seeds(0..4), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedSync, seed);
+        repeat(&mut history, master, Operation::Transact { commits: true });
+        for fault in [
+            Fault::Kill(slave),
+            Fault::IdleMs(4_000),
+            Fault::EmptyVolume(master),
+            Fault::Recover(slave),
+            Fault::Recover(master),
+        ] {
+            history.apply(&fault);
+        }
+        history.settle();
+    });
+}
+
+#[test]
+fn a_slave_with_a_fixed_role_refuses_a_reset_and_names_its_master() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedAsync, seed);
+        let admin = history.workload.clients.admin.clone();
+        let [master, slave] = [master, slave].map(|id| history.cluster.address(id));
+        let group = consumer_group(0);
+        let reset = async move { admin.reset_offset(&slave, &group, TOPIC, 0, true).await };
+        let refusal = history.cluster.block_on(reset).unwrap_err().to_string();
+        assert!(refusal.contains(&master), "{refusal}");
+    });
+}
+
+#[test]
 fn a_follower_that_stops_does_not_stay_for_a_former_leader() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::DLedger, seed);

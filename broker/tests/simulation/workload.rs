@@ -111,6 +111,8 @@ impl Workload {
                 // These locks are not in the log.
                 Operation::LockQueue | Operation::LockAndUnlock => return,
                 Operation::Pull | Operation::CommitOffset | Operation::QueryOffsets => {}
+                // Tools turn to a slave while the route has no master.
+                Operation::Administer(ResourceKind::ConsumerOffset) => {}
                 // No client has ever had a slave's address as that of the master.
                 _ => broker = ServerId::Broker(broker.group().unwrap(), 0),
             }

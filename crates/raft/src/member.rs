@@ -227,7 +227,9 @@ pub enum RaftRequestError {
         lag: u64,
     },
     /// The member must not lead now ([`LeaderIneligibility`]).
-    #[error("member {0} cannot lead now: its disk takes nothing, or it is about to stop")]
+    #[error(
+        "member {0} cannot lead now: it is stopping, or its disk is or has just been full or stalled"
+    )]
     Unfit(u64),
     /// After the change too few voters would be reachable.
     #[error("only {active} of {voters} voters would be reachable after this change")]
