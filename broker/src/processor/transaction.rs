@@ -125,12 +125,6 @@ pub(crate) fn resume_check_half_message(
     };
     let epoch = broker.acks.epoch();
     let appended = half_queue::resume(broker, record)?;
-    broker.store.drive();
-    if broker.wait_written(appended.end, epoch) {
-        ok()
-    } else {
-        Err(RequestError::system_error(
-            "the log was not written in time",
-        ))
-    }
+    broker.wait_durable(appended.end, epoch)?;
+    ok()
 }

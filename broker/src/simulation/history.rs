@@ -293,6 +293,7 @@ impl History {
         on_success: ResponseHandler,
     ) -> bool {
         let begin = self.log_end();
+        let needs_slave = request.code == protocol::request_code::END_TRANSACTION;
         let mut response = self.master().connection.request(request);
         if let Some(arrived) = self.environment.poll(&mut response) {
             response = Box::pin(std::future::ready(Ok(arrived)));
@@ -304,7 +305,8 @@ impl History {
         }
         // Some requests succeed on a synchronous master whose slave is away.
         let Environment { mode, link, .. } = &self.environment;
-        let is_promised = is_appended && (!mode.is_sync_pair() || link.is_connected());
+        let is_promised =
+            is_appended && (needs_slave || !mode.is_sync_pair() || link.is_connected());
         self.pending.push(PendingRequest {
             response,
             promised_end: if is_promised { self.log_end() } else { 0 },

@@ -188,16 +188,20 @@ impl Episode {
         })
     }
 
-    /// Whether the controller may replace a master that has not resigned.
-    pub(crate) fn may_fail_over(&self) -> bool {
+    /// Whether the controller may replace a master that has not resigned. `masters` are those at
+    /// the start of the episode.
+    pub(crate) fn may_fail_over(&self, masters: &[ServerId]) -> bool {
         use Fault::*;
-        self.faults().any(|fault| match fault {
-            Kill(id) | Pause(id) | PowerCut(id) | EmptyVolume(id) | ReplaceMachine(id)
-            | RestoreSnapshot(id) => id.group().is_some(),
-            SwapAddresses(..) => true,
-            Links(from, to, _) => from.iter().chain(to).any(|id| id.group().is_none()),
-            _ => false,
-        })
+        let hits_no_master = |fault: &&Fault| matches!(fault, Kill(id) | Pause(id) | PowerCut(id) | EmptyVolume(id) | ReplaceMachine(id) if !masters.contains(id));
+        self.faults()
+            .skip_while(hits_no_master)
+            .any(|fault| match fault {
+                Kill(id) | Pause(id) | PowerCut(id) | EmptyVolume(id) | ReplaceMachine(id)
+                | RestoreSnapshot(id) => id.group().is_some(),
+                SwapAddresses(..) => true,
+                Links(from, to, _) => from.iter().chain(to).any(|id| id.group().is_none()),
+                _ => false,
+            })
     }
 
     /// Whether a broker loses data after another fault, which may have left it with the only copy.
@@ -228,16 +232,20 @@ impl Episode {
         })
     }
 
-    /// Whether it cuts such a master off from both a slave and a name server.
-    pub(crate) fn isolates_fixed_master(&self) -> bool {
-        self.faults().any(|fault| {
-            let Fault::Links(from, to, _) = fault else {
-                return false;
+    /// The group whose master with a fixed role is cut off from both a slave and a name server.
+    pub(crate) fn isolated_fixed_group(&self) -> Option<u8> {
+        use LinkFault::{Reject, Stall, StallOneWay};
+        self.faults().find_map(|fault| {
+            let Fault::Links(from, to, Stall | StallOneWay | Reject) = fault else {
+                return None;
             };
             let is_cut = |group| to.iter().any(|id| id.group() == group);
-            is_cut(None)
-                && (from.iter())
-                    .any(|id| matches!(id, ServerId::Broker(_, 0)) && is_cut(id.group()))
+            let master = from
+                .iter()
+                .find(|id| matches!(id, ServerId::Broker(_, 0)))?;
+            master
+                .group()
+                .filter(|_| is_cut(None) && is_cut(master.group()))
         })
     }
 
@@ -249,7 +257,8 @@ impl Episode {
     }
 
     pub(crate) fn cuts_power(&self) -> bool {
-        self.faults().any(|f| matches!(f, Fault::PowerCut(_)))
+        self.faults()
+            .any(|f| matches!(f, Fault::PowerCut(ServerId::Broker(..))))
     }
 
     /// Whether every member of a group loses power.

@@ -386,14 +386,17 @@ impl History {
     fn expectations(&self, episode: &Episode) -> Expectations {
         let (topology, victims) = (self.cluster.topology, episode.victims());
         let mut expectations = Expectations {
-            may_lose_unconfirmed: topology.mode == Mode::FailoverAsync && episode.may_fail_over(),
+            may_lose_unconfirmed: topology.mode == Mode::FailoverAsync
+                && episode.may_fail_over(&self.elected_masters()),
             may_lose_state: topology.mode == Mode::FailoverRequired
                 && episode.may_destroy_only_copy(),
             may_lose_unacknowledged: episode.is_blackout(topology),
             may_show_older_offsets: episode.is_blackout(topology)
                 || episode.cuts_power() && !topology.mode.elects_master(),
             may_lose_audited: episode.cuts_power(),
-            may_repeat_deferred: topology.escapes() && episode.isolates_fixed_master(),
+            split_group: episode
+                .isolated_fixed_group()
+                .filter(|_| topology.escapes()),
             keeps_commits: episode.is_planned(),
             ..Expectations::default()
         };
@@ -546,6 +549,7 @@ impl History {
         tracing::info!("repair");
         let topology = self.cluster.topology;
         self.cluster.repair_links();
+        self.cluster.ledger.lock().expectations.split_group = None;
         for id in topology.servers() {
             let volume = &self.cluster.server(id).volume;
             volume.set_sync_latency_ms(SYNC_LATENCY_MS);

@@ -97,8 +97,8 @@ pub(crate) struct Expectations {
     pub(crate) may_lose_audited: bool,
     /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
     pub(crate) may_show_older_offsets: bool,
-    /// A slave may act for a master that is cut off but still runs. Both deliver what falls due.
-    pub(crate) may_repeat_deferred: bool,
+    /// Its slave may act for a master that is cut off but still runs. Both deliver what falls due.
+    pub(crate) split_group: Option<u8>,
     /// Offsets stay from their commit on, and not only from the next record of the state log.
     pub(crate) keeps_commits: bool,
     /// The same for commits to these slaves, while their master with a fixed role is away.

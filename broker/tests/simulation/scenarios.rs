@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use harness::simulation::{run_seeds, selected_seeds};
+use protocol::{RemotingCommand, request_code};
 
 use crate::applications::Application;
-use crate::client::consumer_group;
+use crate::client::{HALF_MESSAGE, Target, consumer_group};
 use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::history::{History, RECOVERY_LIMIT_MS};
@@ -113,6 +114,31 @@ fn a_synchronous_master_confirms_no_commit_without_its_slave() {
 }
 
 #[test]
+fn a_synchronous_master_waits_for_its_slave_when_a_half_message_is_resumed() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedSync, seed);
+        let clients = Arc::clone(&history.workload.clients);
+        let (admin, address) = (clients.admin.clone(), history.cluster.address(master));
+        let target = Target {
+            group: 0,
+            address: address.clone(),
+        };
+        let half = async move { clients.send_deferred(&target, HALF_MESSAGE).await };
+        let (_, sent) = history.cluster.block_on(half).unwrap();
+        let is_stalled = seed % 2 == 1;
+        if is_stalled {
+            history.apply(&Fault::Links(vec![master], vec![slave], LinkFault::Stall));
+        }
+        let resume = RemotingCommand::request(request_code::RESUME_CHECK_HALF_MESSAGE)
+            .with_ext("msgId", sent.ext("msgId").unwrap());
+        let response = history
+            .cluster
+            .block_on(async move { admin.call(&address, resume).await });
+        assert_eq!(response.is_err(), is_stalled, "{response:?}");
+    });
+}
+
+#[test]
 fn a_slave_with_a_fixed_role_refuses_a_reset_and_names_its_master() {
     run_seeds(selected_seeds(0..1), |seed| {
         let (mut history, master, slave) = start(Mode::FixedAsync, seed);
@@ -122,6 +148,22 @@ fn a_slave_with_a_fixed_role_refuses_a_reset_and_names_its_master() {
         let reset = async move { admin.reset_offset(&slave, &group, TOPIC, 0, true).await };
         let refusal = history.cluster.block_on(reset).unwrap_err().to_string();
         assert!(refusal.contains(&master), "{refusal}");
+    });
+}
+
+#[test]
+fn a_planned_change_loses_nothing_while_an_asynchronous_slave_is_down() {
+    run_seeds(selected_seeds(0..6), |seed| {
+        use Fault::*;
+        let (mut history, master, slave) = start(Mode::FailoverAsync, seed);
+        let outage = [Pause, Kill, PowerCut][seed as usize % 3](slave);
+        let change = if seed % 2 == 0 {
+            Promote(slave)
+        } else {
+            Stop(master)
+        };
+        let faults = vec![outage, WaitMs(500), change, WaitMs(300 * seed % 4_000)];
+        history.run_episode(&Episode(faults));
     });
 }
 
