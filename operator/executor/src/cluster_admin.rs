@@ -400,10 +400,10 @@ impl RemotingClusterAdmin {
         &self,
         target: &NameServerToInspect,
     ) -> Option<(ObservedServerStatus, ClusterInfo)> {
-        let config = observed(self.admin.name_server_config(&target.address).await)?;
-        let table = observed(self.admin.cluster_info_of(&target.address).await)?;
+        let config = ok_or_log(self.admin.name_server_config(&target.address).await)?;
+        let table = ok_or_log(self.admin.cluster_info_of(&target.address).await)?;
         let controller = if is_on(&config, ENABLE_CONTROLLER) {
-            self.through(&target.address).controller_groups().await.ok()
+            ok_or_log(self.through(&target.address).controller_groups().await)
         } else {
             None
         };
@@ -431,29 +431,29 @@ impl RemotingClusterAdmin {
         target: &BrokerToInspect,
         tables: &[ClusterInfo],
     ) -> Option<ObservedServerStatus> {
-        let config = observed(self.admin.broker_config(&target.address).await)?;
+        let config = ok_or_log(self.admin.broker_config(&target.address).await)?;
         if !is_expected_broker(&config.values, target) {
             return None;
         }
-        let runtime = observed(self.admin.broker_runtime_info(&target.address).await)?;
+        let runtime = ok_or_log(self.admin.broker_runtime_info(&target.address).await)?;
         // While failover is turned on or off, only the broker knows its mode.
         let has_failover = is_on(&config.values, ENABLE_CONTROLLER_MODE);
         let replication = match target.copies {
             _ if has_failover => {
-                let status = self.admin.failover_status(&target.address).await.ok();
+                let status = ok_or_log(self.admin.failover_status(&target.address).await);
                 status.map_or(ReplicationStatus::Unknown, |status| {
                     ReplicationStatus::Failover(Box::new(status))
                 })
             }
             ReplicationQuery::None => ReplicationStatus::Unknown,
             ReplicationQuery::Slaves => {
-                let status = self.admin.ha_status(&target.address).await.ok();
+                let status = ok_or_log(self.admin.ha_status(&target.address).await);
                 status.map_or(ReplicationStatus::Unknown, |status| {
                     replication_from_ha(&status)
                 })
             }
             ReplicationQuery::Members => {
-                let status = self.admin.dledger_status(&target.address).await.ok();
+                let status = ok_or_log(self.admin.dledger_status(&target.address).await);
                 status.map_or(ReplicationStatus::Unknown, |status| {
                     ReplicationStatus::Member(member_from_dledger(&status))
                 })
@@ -497,7 +497,7 @@ impl RemotingClusterAdmin {
 }
 
 /// The status only says that a server does not answer, so the reason is logged.
-fn observed<T>(response: admin::Result<T>) -> Option<T> {
+fn ok_or_log<T>(response: admin::Result<T>) -> Option<T> {
     response
         .inspect_err(|error| tracing::info!(%error, "cannot observe a server"))
         .ok()
