@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broker::{BrokerConfig, BrokerSettings};
+use broker::BrokerConfig;
 use broker_core::metadata::topic::LEASE_TOPIC;
 use config::broker::BrokerRole;
 use harness::{
@@ -770,14 +770,8 @@ impl Clock for StoppedClock {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_attempt_that_is_repeated_within_a_millisecond_gets_a_valid_handle() {
     let clock = Arc::new(StoppedClock(SystemClock.now_ms()));
-    let directory = tempfile::tempdir().unwrap();
-    let mut config = small_config(directory.path());
-    config.broker_name = "broker-a".to_owned();
-    let settings = BrokerSettings::new(config).unwrap();
-    let broker = broker::Broker::start_with_clock(settings, clock)
-        .await
-        .unwrap();
-    let client = RecordingClient::of(&broker);
+    let rig = TestBroker::builder().clock(clock).start().await;
+    let (broker, client) = (&rig.broker, rig.client());
     client.create_topic("T", 1).await;
     client.create_group("G").await;
     client.produce("T", 0, "0", "").await;
@@ -788,7 +782,7 @@ async fn an_attempt_that_is_repeated_within_a_millisecond_gets_a_valid_handle() 
     let again = messages("G", &client.send(request).await);
     acknowledge(&client, "G", &again[0]).await;
     assert_eq!(broker.state.metadata.offsets.query("G", "T", 0), Some(1));
-    broker.shutdown().await;
+    rig.stop().await;
 }
 
 /// A clock on which hours pass at once.
@@ -807,15 +801,12 @@ impl Clock for JumpingClock {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
-    let directory = tempfile::tempdir().unwrap();
     let clock = Arc::new(JumpingClock::default());
-    let mut config = small_config(directory.path());
-    config.broker_name = "broker-a".to_owned();
-    let settings = BrokerSettings::new(config).unwrap();
-    let same_clock = Arc::clone(&clock) as Arc<dyn Clock>;
-    let broker = broker::Broker::start_with_clock(settings, same_clock);
-    let broker = broker.await.unwrap();
-    let client = RecordingClient::of(&broker);
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .start()
+        .await;
+    let (broker, client) = (&rig.broker, rig.client());
     client.create_topic("T", 1).await;
     client.create_group("G").await;
     client.produce("T", 0, "popped", "").await;
@@ -841,7 +832,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
 
     // It stops without having handled the message, and the group pops again.
     client.remoting.shutdown().await;
-    let client = RecordingClient::of(&broker);
+    let client = rig.client();
     eventually("the consumer to be gone", async || {
         broker.state.clients.consumers.group("G").is_none()
     })
@@ -855,7 +846,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     }
     assert_eq!((bodies(&again), again[0].times), (vec!["popped"], 1));
     client.remoting.shutdown().await;
-    broker.shutdown().await;
+    rig.stop().await;
 }
 
 async fn create_again(rig: &TestBroker) {

@@ -22,7 +22,7 @@ const ROUTE_LIFETIME_MS: u64 = 30_000;
 const MAX_PADDING: usize = 2_000;
 pub(crate) const POLL_MS: u64 = 1_000;
 /// The properties of a half message.
-pub(crate) const HALF_MESSAGE: &str = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}";
+pub(crate) const HALF_MESSAGE_PROPERTIES: &str = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}";
 pub(crate) const INVISIBLE_MS: u64 = 10_000;
 
 /// Each broker group has a consumer group of its own, so that a misdirected commit shows.
@@ -268,7 +268,7 @@ impl Clients {
         };
         let mut ledger = self.ledger.lock();
         ledger.end_send(id, &target.address, outcome);
-        if ledger.expectations.split_group == Some(target.group) {
+        if ledger.expectations.isolated_fixed_group == Some(target.group) {
             ledger.at_least_once.insert(id);
         }
         if is_half {
@@ -278,7 +278,7 @@ impl Clients {
     }
 
     pub(crate) async fn transact(&self, target: &Target, commits: bool) {
-        let half = self.send_deferred(target, HALF_MESSAGE);
+        let half = self.send_deferred(target, HALF_MESSAGE_PROPERTIES);
         let Some((id, sent)) = half.await else { return };
         let position = i64::from_str_radix(&sent.ext("msgId").unwrap()[16..], 16).unwrap();
         let fields = [

@@ -394,7 +394,7 @@ impl History {
             may_show_older_offsets: episode.is_blackout(topology)
                 || episode.cuts_power() && !topology.mode.elects_master(),
             may_lose_audited: episode.cuts_power(),
-            split_group: episode
+            isolated_fixed_group: episode
                 .isolated_fixed_group()
                 .filter(|_| topology.escapes()),
             keeps_commits: episode.is_planned(),
@@ -549,7 +549,7 @@ impl History {
         tracing::info!("repair");
         let topology = self.cluster.topology;
         self.cluster.repair_links();
-        self.cluster.ledger.lock().expectations.split_group = None;
+        self.cluster.ledger.lock().expectations.isolated_fixed_group = None;
         for id in topology.servers() {
             let volume = &self.cluster.server(id).volume;
             volume.set_sync_latency_ms(SYNC_LATENCY_MS);

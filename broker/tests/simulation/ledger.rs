@@ -98,7 +98,7 @@ pub(crate) struct Expectations {
     /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
     pub(crate) may_show_older_offsets: bool,
     /// Its slave may act for a master that is cut off but still runs. Both deliver what falls due.
-    pub(crate) split_group: Option<u8>,
+    pub(crate) isolated_fixed_group: Option<u8>,
     /// Offsets stay from their commit on, and not only from the next record of the state log.
     pub(crate) keeps_commits: bool,
     /// The same for commits to these slaves, while their master with a fixed role is away.

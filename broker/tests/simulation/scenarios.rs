@@ -6,7 +6,7 @@ use harness::simulation::{run_seeds, selected_seeds};
 use protocol::{RemotingCommand, request_code};
 
 use crate::applications::Application;
-use crate::client::{HALF_MESSAGE, Target, consumer_group};
+use crate::client::{HALF_MESSAGE_PROPERTIES, Target, consumer_group};
 use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::history::{History, RECOVERY_LIMIT_MS};
@@ -123,7 +123,11 @@ fn a_synchronous_master_waits_for_its_slave_when_a_half_message_is_resumed() {
             group: 0,
             address: address.clone(),
         };
-        let half = async move { clients.send_deferred(&target, HALF_MESSAGE).await };
+        let half = async move {
+            clients
+                .send_deferred(&target, HALF_MESSAGE_PROPERTIES)
+                .await
+        };
         let (_, sent) = history.cluster.block_on(half).unwrap();
         let is_stalled = seed % 2 == 1;
         if is_stalled {

@@ -120,7 +120,7 @@ impl<'a> TestBrokerBuilder<'a> {
         self
     }
 
-    pub fn clock(mut self, clock: Arc<AdjustableClock>) -> Self {
+    pub fn clock(mut self, clock: Arc<impl Clock>) -> Self {
         self.clock = clock;
         self
     }
