@@ -166,7 +166,9 @@ fn a_planned_change_loses_nothing_while_an_asynchronous_slave_is_down() {
         } else {
             Stop(master)
         };
-        let faults = vec![outage, WaitMs(500), change, WaitMs(300 * seed % 4_000)];
+        let mut faults = vec![outage, WaitMs(500), change, WaitMs(300 * seed % 4_000)];
+        // The slave returns first, with the shorter log.
+        faults.extend([AwaitExits, Recover(slave), WaitMs(4_000)]);
         history.run_episode(&Episode(faults));
     });
 }
@@ -182,6 +184,40 @@ fn a_follower_that_stops_does_not_stay_for_a_former_leader() {
             Fault::WaitMs(1_000),
             Fault::EmptyVolume(master),
         ]));
+    });
+}
+
+#[test]
+fn a_leader_refills_followers_that_have_all_lost_their_volumes() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::DLedger, seed);
+        let third = ServerId::Broker(0, 3 - master.ordinal() - slave.ordinal());
+        let faults = [Fault::EmptyVolume, Fault::Recover].map(|fault| [slave, third].map(fault));
+        history.run_episode(&Episode(faults.concat()));
+    });
+}
+
+#[test]
+fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
+    run_seeds(selected_seeds(0..4), |seed| {
+        let mode = [Mode::FixedAsync, Mode::FailoverPreferred, Mode::DLedger][seed as usize % 3];
+        let topology = Topology {
+            lacks_spare_files: true,
+            ..Topology::of(mode)
+        };
+        let mut history = History::start(topology, seed);
+        let fill_disks = |history: &mut History, percent| {
+            for id in topology.brokers() {
+                history.apply(&Fault::FillDisk(id, percent));
+            }
+        };
+        let master = history.master(0);
+        fill_disks(&mut history, 100);
+        repeat(&mut history, master, Operation::Send);
+        repeat(&mut history, master, Operation::CommitOffset);
+        history.idle(6_000);
+        fill_disks(&mut history, 0);
+        history.settle();
     });
 }
 
