@@ -96,6 +96,19 @@ fn an_empty_synchronous_master_waits_for_a_slave_that_is_not_registered() {
 }
 
 #[test]
+fn a_synchronous_master_confirms_no_send_that_is_only_in_flight() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedSync, seed);
+        history.run_episode(&Episode(vec![
+            Fault::Links(vec![slave], vec![master], LinkFault::Stall),
+            Fault::WaitMs(2_500),
+            Fault::Kill(slave),
+            Fault::EmptyVolume(master),
+        ]));
+    });
+}
+
+#[test]
 fn a_synchronous_master_confirms_no_commit_without_its_slave() {
     run_seeds(selected_seeds(0..4), |seed| {
         let (mut history, master, slave) = start(Mode::FixedSync, seed);
