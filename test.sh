@@ -17,7 +17,7 @@ mkdir -p "$ROCKETCLUSTER_CACHE"
 stages=()
 for stage in "${@:-unit}"; do
   case $stage in
-    system) stages+=(lint seeds disk clients e2e cost) ;;
+    system) stages+=(lint disk clients e2e seeds cost) ;;
     unit | lint | seeds | disk | clients | e2e | cost) stages+=("$stage") ;;
     *) echo "unknown stage: $stage (unit, system, lint, seeds, disk, clients, e2e, cost)" >&2; exit 2 ;;
   esac
@@ -59,7 +59,7 @@ lacks() {
 may_install() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }
 runs() { case " ${stages[*]} " in *" $1 "*) [ -z "$(lacks "$1")" ] ;; *) return 1 ;; esac; }
 
-# ---- background jobs: downloads and builds for later stages run at a low priority, and use the time in which tests wait.
+# ---- background jobs: downloads, builds and simulations run at a low priority, and use the time in which tests wait.
 beside=$(mktemp -d)
 in_memory=/dev/shm/rocketcluster-${beside##*/}
 stop() { # stops background jobs with all their processes
@@ -128,9 +128,13 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   return "$code"
 }
 
-clusters() {
-  local run=(cargo test --workspace --locked --test simulation --)
-  SIMULATION_SEEDS=0..500 "${run[@]}" every_history_of_a_cluster && SIMULATION_SEEDS=0..24 "${run[@]}" --skip every_history
+histories() { # of a broker, of clusters, of their scenarios, and of the operator
+  local run=(cargo test --workspace --locked) code=0
+  SIMULATION_SEEDS=600..2000 "${run[@]}" --lib every_history || code=1
+  SIMULATION_SEEDS=0..500 "${run[@]}" --test simulation every_history_of_a_cluster || code=1
+  SIMULATION_SEEDS=0..24 "${run[@]}" --test simulation -- --skip every_history || code=1
+  SIMULATION_SEEDS=7..42 "${run[@]}" --lib the_six_rules || code=1
+  return "$code"
 }
 
 triple=$(uname -m)-unknown-linux-gnu
@@ -159,6 +163,7 @@ with_programs() {
     step "programs" result programs || ready=no
     step "what clients need" result fetched || ready=no
     if [ "$ready" = yes ] && runs cost; then begin release_broker; fi
+    if runs seeds && [ -z "${histories_ended:-}" ]; then begin histories; fi
   fi
   export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
   [ "$ready" = yes ]
@@ -184,9 +189,9 @@ for stage in "${stages[@]}"; do
       if runs clients || runs cost || runs e2e; then begin programs; fi
       step "unit and integration" unit_tests ;;
     seeds)
-      step "more simulated histories" env SIMULATION_SEEDS=600..2000 cargo test --workspace --locked --lib every_history
-      step "more histories of clusters" clusters
-      step "more histories of the operator" env SIMULATION_SEEDS=7..42 cargo test --workspace --locked --lib the_six_rules ;;
+      if [ -z "$ready" ]; then step "more simulated histories" histories
+      else step "more simulated histories" result histories; fi
+      histories_ended=yes ;;
     disk)
       if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
