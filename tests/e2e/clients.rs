@@ -112,12 +112,9 @@ impl TestNamespace {
                 "volumes": [{"name": "tmp", "emptyDir": {}}],
             },
         }))?;
-        let api = self.api::<Pod>();
-        // Kubernetes creates the service account shortly after the namespace.
-        wait_until("the client pod to be accepted", async || {
-            Ok(api.create(&PostParams::default(), &pod).await?)
-        })
-        .await?;
+        self.api::<Pod>()
+            .create(&PostParams::default(), &pod)
+            .await?;
         wait_until("the client pod", async || {
             ensure!(is_ready(&self.get::<Pod>("clients").await?), "not ready");
             Ok(())

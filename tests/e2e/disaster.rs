@@ -30,11 +30,7 @@ pub(crate) async fn the_same_file_restores_a_lost_namespace(space: TestNamespace
 
 async fn lose_and_restore(space: &TestNamespace, outside: &TestNamespace) -> Result<()> {
     let store = s3(outside);
-    // Kubernetes creates the service account shortly after the namespace.
-    wait_until("the object store to be accepted", async || {
-        outside.apply(&store).await
-    })
-    .await?;
+    outside.apply(&store).await?;
     let backup = json!({"to": "s3://backups/e2e", "secretName": "s3", "every": "2s", "restoreWhenEmpty": true, "drill": {}});
     let mut demo = cluster(
         "demo",

@@ -11,7 +11,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ServiceAccount};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt as _};
@@ -144,7 +144,7 @@ impl TestEnvironment {
         command
     }
 
-    /// Creates a namespace for a scenario.
+    /// Creates a namespace for a scenario, and waits until it accepts pods.
     pub(crate) async fn namespace(&self, scenario: &str) -> Result<TestNamespace> {
         let name = format!(
             "e2e-{}-{:x}",
@@ -160,6 +160,18 @@ impl TestEnvironment {
         Api::<Namespace>::all(self.client.clone())
             .create(&PostParams::default(), &namespace)
             .await?;
+        // The admission cache can still hold a terminating namespace of the same name. Kubernetes
+        // then fails to create this account and never retries: see `syncNamespace` of its
+        // `ServiceAccountsController`.
+        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &name);
+        let account = Patch::Apply(
+            json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}),
+        );
+        let params = PatchParams::apply("e2e");
+        wait_until("the default service account", async || {
+            Ok(accounts.patch("default", &params, &account).await?)
+        })
+        .await?;
         Ok(TestNamespace {
             world: self.clone(),
             name,
