@@ -255,6 +255,8 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
             !is_misdirected,
             "a message has reached another broker group: {id}"
         );
+        let may_be_lost = ledger.expectations.may_lose_unconfirmed
+            && !(send.is_timer && ledger.expectations.keeps_timer_messages);
         match (&send.outcome, offset) {
             (SendOutcome::Refused(why), Some(_)) => {
                 panic!("a refused message is stored: {id} {why}")
@@ -273,7 +275,7 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
                 }
                 acknowledged += 1;
             }
-            (SendOutcome::Acknowledged(_), None) if ledger.expectations.may_lose_unconfirmed => {
+            (SendOutcome::Acknowledged(_), None) if may_be_lost => {
                 send.outcome = SendOutcome::Lost;
             }
             (SendOutcome::Acknowledged(promised), None) => {

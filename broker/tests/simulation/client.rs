@@ -132,7 +132,7 @@ impl Clients {
         let reason = || format!("{} {:?}", response.code, response.remark);
         if response.is_success() || is_stored {
             let stored = protocol::message::MessageId::parse(response.ext("msgId").unwrap());
-            (self.ledger.lock().store_hosts).push((id, stored.unwrap().host.ip()));
+            (self.ledger.lock().acknowledgements).push((id, stored.unwrap()));
             SendOutcome::Acknowledged(response.ext("queueOffset").map(|n| n.parse().unwrap()))
         } else if response.code == response_code::SERVICE_NOT_AVAILABLE {
             SendOutcome::Refused(reason())
@@ -274,6 +274,7 @@ impl Clients {
         };
         let mut ledger = self.ledger.lock();
         ledger.end_send(id, &target.address, outcome);
+        ledger.sends[id].is_timer = properties.starts_with("TIMER_");
         if ledger.expectations.isolated_fixed_group == Some(target.group) {
             ledger.at_least_once.insert(id);
         }

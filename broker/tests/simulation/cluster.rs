@@ -20,7 +20,7 @@ use store::{Clock, SystemClock};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, MessageId};
 use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 
 /// A message between two hosts takes about one step.
@@ -49,6 +49,8 @@ pub(crate) struct Server {
     pub(crate) clock: Arc<SkewedClock>,
     pub(crate) running: Option<RunningServer>,
     has_power: bool,
+    /// The highest end that its log has ever had.
+    max_written: u64,
 }
 
 pub(crate) struct RunningServer {
@@ -98,6 +100,7 @@ impl Cluster {
                 clock: Arc::default(),
                 running: None,
                 has_power: true,
+                max_written: 0,
             };
             (id, server)
         });
@@ -130,6 +133,9 @@ impl Cluster {
         }
         simulation::step(&mut self.sim);
         for (id, server) in &mut self.servers {
+            if let Some(broker) = server.running.as_ref().and_then(|s| s.broker.get()) {
+                server.max_written = server.max_written.max(broker.state.store.written());
+            }
             if let Some(ended) = server.running.take_if(|server| server.main.is_finished()) {
                 tracing::info!("{id:?} has ended");
                 ended.process.kill();
@@ -137,7 +143,26 @@ impl Cluster {
         }
         let masters = (0..self.topology.groups).filter_map(|group| self.master(group));
         let masters = masters.map(|(_, id)| self.servers[&id].ip);
-        self.ledger.lock().check_fencing(masters, self.now_ms());
+        let mut ledger = self.ledger.lock();
+        ledger.check_fencing(masters, self.now_ms());
+        for (id, stored) in ledger.acknowledgements.drain(..) {
+            self.check_copies(id, stored);
+        }
+    }
+
+    /// Where a mode promises two copies, the second one exists before the acknowledgement.
+    fn check_copies(&self, id: MessageId, stored: protocol::message::MessageId) {
+        let mode = self.topology.mode;
+        if (mode.requires_two_copies() || mode == Mode::FixedSync)
+            && let Some((master, _)) = (self.servers.iter()).find(|(_, s)| s.ip == stored.host.ip())
+        {
+            let mut members = self.topology.members(master.group().unwrap()).into_iter();
+            let position = u64::try_from(stored.offset).unwrap();
+            assert!(
+                members.any(|one| one != *master && self.servers[&one].max_written > position),
+                "a send is acknowledged with one copy: {id} at {master:?}"
+            );
+        }
     }
 
     /// Runs the cluster until this task of a client has ended.

@@ -41,6 +41,8 @@ pub(crate) enum Fault {
     IdleMs(u64),
     /// Waits under load until the role of a broker changes, but not for long.
     AwaitRoleChange,
+    /// The same until this master has a slave in its in-sync set.
+    AwaitInSync(ServerId),
     /// Waits without requests until the servers that stop have ended.
     AwaitExits,
 }
@@ -51,11 +53,11 @@ pub(crate) struct Episode(pub(crate) Vec<Fault>);
 
 impl Episode {
     fn faults(&self) -> impl Iterator<Item = &Fault> {
-        use Fault::{AwaitRoleChange, IdleMs, Recover, RepairLinks, WaitMs};
+        use Fault::{AwaitInSync, AwaitRoleChange, IdleMs, Recover, RepairLinks, WaitMs};
         (self.0.iter()).filter(|fault| {
             !matches!(
                 fault,
-                WaitMs(_) | IdleMs(_) | AwaitRoleChange | Recover(_) | RepairLinks
+                WaitMs(_) | IdleMs(_) | AwaitRoleChange | AwaitInSync(_) | Recover(_) | RepairLinks
             )
         })
     }
@@ -78,7 +80,7 @@ impl Episode {
             SwapAddresses(first, second) => vec![first, second],
             Links(ref from, ..) => from.clone(),
             Promote(_) | Recover(_) | RepairLinks | WaitMs(_) | IdleMs(_) | AwaitExits
-            | TakeSnapshot(_) | BackUp(_) | AwaitRoleChange => Vec::new(),
+            | TakeSnapshot(_) | BackUp(_) | AwaitRoleChange | AwaitInSync(_) => Vec::new(),
         });
         victims.collect()
     }

@@ -120,6 +120,59 @@ impl EpisodeGenerator<'_> {
         faults
     }
 
+    /// The slaves lose their volumes, and stay in the in-sync set because the controller does not
+    /// hear the master. It ends before they have their copies.
+    pub(crate) fn interrupted_refill(&mut self) -> Vec<Fault> {
+        let (slaves, name_servers) = (self.slaves(), self.topology.name_servers());
+        let mut faults = vec![
+            Fault::Links(vec![self.master], name_servers, LinkFault::Reject),
+            Fault::Links(vec![self.master], slaves.clone(), self.bandwidth()),
+        ];
+        for id in slaves {
+            faults.extend([Fault::EmptyVolume(id), Fault::Recover(id)]);
+        }
+        faults.extend([
+            Fault::WaitMs(self.rng.u64(100..1_500)),
+            Fault::Kill(self.master),
+            Fault::RepairLinks,
+            Fault::WaitMs(2_500),
+        ]);
+        faults
+    }
+
+    /// The slaves rejoin the in-sync set over slow links, and all members are killed just after that.
+    pub(crate) fn interrupted_join(&mut self) -> Vec<Fault> {
+        let (slaves, latency_ms) = (self.slaves(), self.rng.u64(100..240));
+        let mut faults = vec![
+            Fault::Links(slaves.clone(), vec![self.master], LinkFault::Reject),
+            Fault::WaitMs(3_000),
+            Fault::RepairLinks,
+            Fault::Links(
+                slaves.clone(),
+                vec![self.master],
+                LinkFault::LatencyMs(latency_ms),
+            ),
+            Fault::AwaitInSync(self.master),
+            Fault::WaitMs(self.rng.u64(..latency_ms)),
+        ];
+        faults.extend(self.members().into_iter().map(Fault::Kill));
+        faults.push(Fault::RepairLinks);
+        faults.extend(slaves.into_iter().map(Fault::Recover));
+        faults.push(Fault::WaitMs(3_500));
+        faults
+    }
+
+    /// The master is cut off from all servers, but not from its clients.
+    pub(crate) fn isolation(&mut self) -> Vec<Fault> {
+        let mut others = self.topology.servers();
+        others.retain(|id| *id != self.master);
+        let fault = self.pick(&[LinkFault::Stall, LinkFault::Reject]);
+        vec![
+            Fault::Links(vec![self.master], others, fault),
+            Fault::WaitMs(4_000),
+        ]
+    }
+
     /// The master changes while requests that a slave has forwarded are on their way.
     fn overtaken_requests(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
@@ -242,7 +295,7 @@ impl EpisodeGenerator<'_> {
 
     /// The member with the only complete log returns last. The others have lost data or
     /// have fallen behind.
-    fn election_among_incomplete_logs(&mut self) -> Vec<Fault> {
+    pub(crate) fn election_among_incomplete_logs(&mut self) -> Vec<Fault> {
         let (mut slaves, mut faults) = (self.slaves(), Vec::new());
         if self.rng.usize(..3) < slaves.len() {
             let lagging = Vec::from_iter(slaves.pop());
@@ -271,7 +324,7 @@ impl EpisodeGenerator<'_> {
     }
 
     /// The master loses its data while its slaves are slow or cut off.
-    fn loss_of_master_that_is_ahead(&mut self) -> Vec<Fault> {
+    pub(crate) fn loss_of_master_that_is_ahead(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let fault = self.pick(&[LinkFault::Reject, LinkFault::LatencyMs(300)]);
         let is_one = self.topology.mode.has_fixed_slaves() && self.rng.bool();

@@ -1,6 +1,7 @@
 //! Runs episodes, and checks that the cluster is available as soon as it should be.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use broker_core::node::role::ReplicaRole;
@@ -8,6 +9,7 @@ use fastrand::Rng;
 use runtime::task::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
 use crate::applications::Application;
 use crate::audit::{audit, settled_master};
@@ -76,6 +78,8 @@ pub(crate) fn run(seed: u64) {
 pub(crate) struct History {
     pub(crate) cluster: Cluster,
     pub(crate) workload: Workload,
+    /// How long clients stay busy after a fault.
+    pub(crate) busy_ms: u64,
     rng: Rng,
     last_fault_ms: u64,
     /// Servers that end are started again.
@@ -91,6 +95,7 @@ impl History {
         let mut history = Self {
             workload: Workload::new(Clients::new(topology, Arc::clone(&cluster.ledger))),
             cluster,
+            busy_ms: BUSY_MS,
             rng: Rng::with_seed(seed),
             last_fault_ms: 0,
             restarts_servers: false,
@@ -156,9 +161,10 @@ impl History {
     fn load(&mut self, ms: u64) {
         for _ in 0..ms / TICK_MS {
             let calm_ms = self.cluster.now_ms().saturating_sub(self.last_fault_ms);
-            let interval_ms = match calm_ms {
-                ..BUSY_MS => BUSY_INTERVAL_MS,
-                _ => CALM_INTERVAL_MS,
+            let interval_ms = if calm_ms < self.busy_ms {
+                BUSY_INTERVAL_MS
+            } else {
+                CALM_INTERVAL_MS
             };
             if self.rng.u64(..interval_ms) < TICK_MS {
                 let mut brokers = self.cluster.topology.brokers();
@@ -212,6 +218,23 @@ impl History {
         }
     }
 
+    fn await_in_sync(&mut self, master: ServerId) {
+        let admin = self.workload.clients.admin.clone();
+        let address = self.cluster.address(master);
+        let has_slave = async move {
+            while !(admin.failover_status(&address).await)
+                .is_ok_and(|status| status.state.is_some_and(|state| state.in_sync.len() > 1))
+            {
+                sleep(Duration::from_millis(TICK_MS)).await;
+            }
+        };
+        let limit = Duration::from_millis(ELECTION_LIMIT_MS);
+        let task = (self.cluster.clients).spawn(async move { timeout(limit, has_slave).await });
+        while !task.is_finished() {
+            self.load(TICK_MS);
+        }
+    }
+
     pub(crate) fn settle(&mut self) {
         self.finish_operations();
         self.await_exits();
@@ -257,7 +280,7 @@ impl History {
         settled.send_replace(Some(self.addresses()));
         let results = self.cluster.block_on(async {
             let all = futures::future::try_join_all(tasks);
-            tokio::time::timeout(3 * harness::TIMEOUT, all).await
+            timeout(3 * harness::TIMEOUT, all).await
         });
         results.unwrap().unwrap().into_iter().map(usize::from).sum()
     }
@@ -388,8 +411,11 @@ impl History {
         let (topology, victims) = (self.cluster.topology, episode.victims());
         let mut expectations = Expectations {
             may_lose_unconfirmed: topology.mode == Mode::FailoverAsync
+                && topology.sync_flush_timeout_ms.is_none()
                 && episode.may_fail_over(&self.elected_masters())
                 && !episode.keeps_routes(),
+            keeps_timer_messages: topology.mode.has_controller()
+                && !episode.restores_older_backup(),
             may_lose_state: topology.mode == Mode::FailoverRequired
                 && episode.may_destroy_only_copy(),
             may_lose_unacknowledged: episode.is_blackout(topology),
@@ -670,6 +696,7 @@ impl History {
                 }
                 return;
             }
+            Fault::AwaitInSync(id) => return self.await_in_sync(id),
             Fault::AwaitExits => self.await_exits(),
             Fault::TakeSnapshot(id) => cluster.server(id).volume.take_snapshot(),
             Fault::RestoreSnapshot(id) => {

@@ -51,6 +51,7 @@ pub(crate) struct SendRecord {
     pub(crate) sent_at_ms: u64,
     pub(crate) answered_at_ms: u64,
     pub(crate) outcome: SendOutcome,
+    pub(crate) is_timer: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,6 +90,8 @@ pub(crate) struct GroupLedger {
 pub(crate) struct Expectations {
     /// An asynchronous master may be replaced with messages that no consumer has seen.
     pub(crate) may_lose_unconfirmed: bool,
+    /// An elected one waits for its slaves before it acknowledges a timer message.
+    pub(crate) keeps_timer_messages: bool,
     /// A `Required` group serves consumers and administrators with one copy, which may be lost.
     pub(crate) may_lose_state: bool,
     /// Messages may be lost that were shown to consumers, but not acknowledged to producers yet.
@@ -122,8 +125,8 @@ pub(crate) struct Ledger {
     pub(crate) expectations: Expectations,
     /// When each machine last had the master with the highest term of its group.
     led_until_ms: BTreeMap<IpAddr, u64>,
-    /// The sends that were acknowledged in the current step, with the machines that have stored them.
-    pub(crate) store_hosts: Vec<(MessageId, IpAddr)>,
+    /// The sends that were acknowledged in the current step, with their hosts and log positions.
+    pub(crate) acknowledgements: Vec<(MessageId, protocol::message::MessageId)>,
 }
 
 pub(crate) fn message_group(id: MessageId) -> String {
@@ -153,6 +156,7 @@ impl Ledger {
             sent_at_ms: now_ms(),
             answered_at_ms: u64::MAX,
             outcome: SendOutcome::Unknown("no response yet".to_owned()),
+            is_timer: false,
         });
         self.sends.len() - 1
     }
@@ -180,7 +184,8 @@ impl Ledger {
     /// After each step, with the machines whose masters have the highest terms of their groups.
     pub(crate) fn check_fencing(&mut self, masters: impl Iterator<Item = IpAddr>, now_ms: u64) {
         (self.led_until_ms).extend(masters.map(|ip| (ip, now_ms + TICK_MS)));
-        for (id, store_host) in self.store_hosts.drain(..) {
+        for &(id, stored) in &self.acknowledgements {
+            let store_host = stored.host.ip();
             assert!(
                 self.led_until_ms.get(&store_host) >= Some(&self.sends[id].sent_at_ms),
                 "a replaced master has acknowledged a send: {id} at {store_host}"

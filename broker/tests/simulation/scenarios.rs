@@ -1,15 +1,19 @@
 //! Episodes that few histories draw, or that promise more than a history checks.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::BoxFuture;
+use fastrand::Rng;
+use futures::future::{BoxFuture, join_all};
 use harness::simulation::{run_seeds, selected_seeds};
 use protocol::{RemotingCommand, request_code};
+use tokio::time::sleep;
 
 use crate::applications::Application;
 use crate::client::{HALF_MESSAGE_PROPERTIES, Target, consumer_group};
-use crate::cluster::LinkFault;
+use crate::cluster::{LinkFault, TICK_MS};
 use crate::faults::{Episode, Fault};
+use crate::generator::EpisodeGenerator;
 use crate::grpc_client;
 use crate::history::{History, RECOVERY_LIMIT_MS};
 use crate::ledger::{ORDERED_TOPIC, ResourceKind, TOPIC};
@@ -52,6 +56,133 @@ fn repeat(history: &mut History, broker: ServerId, operation: Operation) {
         history.workload.start(&history.cluster, broker, operation);
         history.idle(20);
     }
+}
+
+/// A history of one kind of episode, in which clients stay busy until an election has ended.
+fn repeat_episode(seed: u64, modes: &[Mode], draw: fn(&mut EpisodeGenerator<'_>) -> Vec<Fault>) {
+    let rng = &mut Rng::with_seed(seed);
+    let topology = Topology {
+        groups: 1,
+        ..Topology::draw_with_mode(modes[seed as usize % modes.len()], seed, rng)
+    };
+    let mut history = History::start(topology, seed);
+    history.busy_ms = 4_000;
+    for _ in 0..2 {
+        let master = history.master(0);
+        let mut generator = EpisodeGenerator {
+            rng,
+            topology,
+            master,
+        };
+        history.run_episode(&Episode(draw(&mut generator)));
+    }
+}
+
+#[test]
+fn an_isolated_master_acknowledges_only_what_its_mode_may_lose() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        use Mode::{DLedger, FailoverAsync, FailoverRequired};
+        let modes = [FailoverAsync, FailoverAsync, FailoverRequired, DLedger];
+        repeat_episode(seed, &modes, |generator| generator.isolation());
+    });
+}
+
+#[test]
+fn a_slave_is_not_elected_with_a_part_of_its_copy() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let modes = [Mode::FailoverPreferred, Mode::FailoverRequired];
+        repeat_episode(seed, &modes, |generator| generator.interrupted_refill());
+    });
+}
+
+#[test]
+fn a_slave_joins_the_in_sync_set_with_all_that_is_confirmed() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let modes = [Mode::FailoverPreferred];
+        repeat_episode(seed, &modes, |generator| generator.interrupted_join());
+    });
+}
+
+#[test]
+fn members_with_incomplete_logs_elect_none_of_them() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let modes = [Mode::DLedger, Mode::DLedger, Mode::FailoverRequired];
+        repeat_episode(seed, &modes, |generator| {
+            generator.election_among_incomplete_logs()
+        });
+    });
+}
+
+#[test]
+fn a_synchronous_master_acknowledges_only_what_a_slow_slave_has() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let modes = [Mode::FixedSync, Mode::FailoverRequired];
+        repeat_episode(seed, &modes, |generator| {
+            generator.loss_of_master_that_is_ahead()
+        });
+    });
+}
+
+#[test]
+fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        use ResourceKind::*;
+        let (mut history, master, slave) = start(Mode::FixedSync, seed);
+        let kind = [ConsumerOffset, RequestMode, Topic, ConsumerGroup, User][seed as usize % 5];
+        history.apply(&Fault::Links(vec![slave], vec![master], LinkFault::Stall));
+        (history.workload).start(&history.cluster, master, Operation::Administer(kind));
+        for fault in [
+            Fault::IdleMs(1_000),
+            Fault::Kill(slave),
+            Fault::EmptyVolume(master),
+            Fault::RepairLinks,
+            Fault::Recover(slave),
+            Fault::Recover(master),
+        ] {
+            history.apply(&fault);
+        }
+        history.settle();
+    });
+}
+
+/// The groups are created first: a handover holds a creation, and with it the commit that follows.
+#[test]
+fn a_planned_change_keeps_every_concurrent_offset_commit() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        let mode = [Mode::DLedger, Mode::FailoverPreferred, Mode::FailoverAsync][seed as usize % 3];
+        let (mut history, master, slave) = start(mode, seed);
+        let (clients, address) = (
+            Arc::clone(&history.workload.clients),
+            history.cluster.address(master),
+        );
+        let groups = Vec::from_iter((0..50).map(|n| format!("name-of-group-{n}")));
+        let (clients, address, groups) = history.cluster.block_on(async move {
+            for group in &groups {
+                assert!(clients.create_group(&address, group).await);
+            }
+            (clients, address, groups)
+        });
+        history.apply(&if seed % 6 < 3 {
+            Fault::Promote(slave)
+        } else {
+            Fault::Stop(master)
+        });
+        history.cluster.block_on(async move {
+            let (clients, address) = (&clients, &address);
+            let commits = (0..).zip(groups).map(|(step, group)| async move {
+                sleep(Duration::from_millis(step * TICK_MS)).await;
+                let commit = (clients.admin).update_consumer_offset(address, &group, TOPIC, 0, 0);
+                commit.await.unwrap();
+                let resource = (ResourceKind::ConsumerOffset, group);
+                (clients.ledger.lock().group(0).resources).insert(resource, true);
+            });
+            join_all(commits).await;
+        });
+        assert_ne!(history.master(0), master);
+        history.apply(&Fault::AwaitExits);
+        history.apply(&Fault::Recover(master));
+        history.settle();
+    });
 }
 
 #[test]
@@ -508,7 +639,9 @@ fn every_application_outlives_its_master() {
     run_seeds(selected_seeds(0..3), |seed| {
         let mode = [Mode::DLedger, Mode::FailoverPreferred, Mode::FixedSync][seed as usize % 3];
         let (mut history, master, _) = start(mode, seed);
-        let kill = Episode(vec![Fault::IdleMs(4_000), Fault::Kill(master)]);
+        // Before or after periodic work has saved their state.
+        let idle = Fault::IdleMs([4_000, 16_000][seed as usize % 2]);
+        let kill = Episode(vec![idle, Fault::Kill(master)]);
         let checked = history.run_with_applications(&kill, 0, &Application::ALL);
         assert_eq!(checked, Application::ALL.len());
     });

@@ -138,7 +138,6 @@ impl Topology {
 
     /// Any twelve seeds in a row have every mode.
     pub(crate) fn draw(seed: u64, rng: &mut Rng) -> Self {
-        use MemberIds::{FromOne, FromZero, Unset};
         let mode = match seed % 12 {
             0 | 3 | 6 => Mode::DLedger,
             1 | 7 => Mode::FailoverPreferred,
@@ -148,6 +147,11 @@ impl Topology {
             10 => Mode::FixedAsync,
             _ => Mode::Unreplicated,
         };
+        Self::draw_with_mode(mode, seed, rng)
+    }
+
+    pub(crate) fn draw_with_mode(mode: Mode, seed: u64, rng: &mut Rng) -> Self {
+        use MemberIds::{FromOne, FromZero, Unset};
         let has_third = (mode.has_controller() || mode.has_fixed_slaves()) && rng.bool();
         let slave_acts = mode.has_fixed_slaves() && rng.bool();
         Self {
