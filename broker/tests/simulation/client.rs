@@ -461,6 +461,15 @@ impl Clients {
         self.admin.call(address, create).await.is_ok()
     }
 
+    pub(crate) async fn create_user(&self, address: &str, name: &str) -> bool {
+        let user = protocol::body::UserInfo {
+            username: name.to_owned(),
+            password: Some(PASSWORD.to_owned()),
+            ..Default::default()
+        };
+        self.admin.create_user(address, &user).await.is_ok()
+    }
+
     /// Deletes a resource of this kind, or creates one with this name.
     pub(crate) async fn administer(&self, target: &Target, kind: ResourceKind, name: String) {
         let existing = {
@@ -500,14 +509,7 @@ impl Clients {
                 let clone = admin.clone_group_offset(address, &source, &name, Some(TOPIC), true);
                 clone.await.is_ok()
             }
-            (ResourceKind::User, true) => {
-                let user = protocol::body::UserInfo {
-                    username: name.clone(),
-                    password: Some(PASSWORD.to_owned()),
-                    ..Default::default()
-                };
-                admin.create_user(address, &user).await.is_ok()
-            }
+            (ResourceKind::User, true) => self.create_user(address, &name).await,
             (ResourceKind::User, false) => admin.delete_user(address, &name).await.is_ok(),
         };
         tracing::info!(creates, has_succeeded, "{kind:?} {name} at {address}");

@@ -20,7 +20,7 @@ use store::{Clock, SystemClock};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::ledger::{Ledger, MessageId};
+use crate::ledger::Ledger;
 use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 
 /// A message between two hosts takes about one step.
@@ -49,8 +49,8 @@ pub(crate) struct Server {
     pub(crate) clock: Arc<SkewedClock>,
     pub(crate) running: Option<RunningServer>,
     has_power: bool,
-    /// The highest end that its log has ever had.
-    max_written: u64,
+    /// The time in ms and the end of its log, for each step in which it ran.
+    log_ends: Vec<(u64, u64)>,
 }
 
 pub(crate) struct RunningServer {
@@ -100,7 +100,7 @@ impl Cluster {
                 clock: Arc::default(),
                 running: None,
                 has_power: true,
-                max_written: 0,
+                log_ends: Vec::new(),
             };
             (id, server)
         });
@@ -132,9 +132,10 @@ impl Cluster {
             }
         }
         simulation::step(&mut self.sim);
+        let now_ms = self.now_ms();
         for (id, server) in &mut self.servers {
             if let Some(broker) = server.running.as_ref().and_then(|s| s.broker.get()) {
-                server.max_written = server.max_written.max(broker.state.store.written());
+                server.log_ends.push((now_ms, broker.state.store.written()));
             }
             if let Some(ended) = server.running.take_if(|server| server.main.is_finished()) {
                 tracing::info!("{id:?} has ended");
@@ -144,24 +145,32 @@ impl Cluster {
         let masters = (0..self.topology.groups).filter_map(|group| self.master(group));
         let masters = masters.map(|(_, id)| self.servers[&id].ip);
         let mut ledger = self.ledger.lock();
-        ledger.check_fencing(masters, self.now_ms());
-        for (id, stored) in ledger.acknowledgements.drain(..) {
-            self.check_copies(id, stored);
-        }
+        ledger.check_fencing(masters, now_ms);
+        self.check_copies(&ledger);
+        ledger.acknowledgements.clear();
     }
 
-    /// Where a mode promises two copies, the second one exists before the acknowledgement.
-    fn check_copies(&self, id: MessageId, stored: protocol::message::MessageId) {
+    /// Where a mode promises two copies, a second log grows past the position of a message between
+    /// its send and its acknowledgement.
+    fn check_copies(&self, ledger: &Ledger) {
         let mode = self.topology.mode;
-        if (mode.requires_two_copies() || mode == Mode::FixedSync)
-            && let Some((master, _)) = (self.servers.iter()).find(|(_, s)| s.ip == stored.host.ip())
-        {
-            let mut members = self.topology.members(master.group().unwrap()).into_iter();
-            let position = u64::try_from(stored.offset).unwrap();
-            assert!(
-                members.any(|one| one != *master && self.servers[&one].max_written > position),
-                "a send is acknowledged with one copy: {id} at {master:?}"
-            );
+        if !mode.requires_two_copies() && mode != Mode::FixedSync {
+            return;
+        }
+        for &(id, stored) in &ledger.acknowledgements {
+            let has_copy = |member: ServerId| {
+                (self.servers[&member].log_ends.iter().rev())
+                    .take_while(|(at_ms, _)| *at_ms >= ledger.sends[id].sent_at_ms)
+                    .any(|(_, end)| *end > stored.offset.unsigned_abs())
+            };
+            let mut servers = self.servers.iter();
+            if let Some((master, _)) = servers.find(|(_, server)| server.ip == stored.host.ip()) {
+                let mut members = self.topology.members(master.group().unwrap()).into_iter();
+                assert!(
+                    members.any(|member| member != *master && has_copy(member)),
+                    "a send is acknowledged with one copy: {id} at {master:?}"
+                );
+            }
         }
     }
 

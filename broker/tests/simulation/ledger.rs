@@ -90,7 +90,7 @@ pub(crate) struct GroupLedger {
 pub(crate) struct Expectations {
     /// An asynchronous master may be replaced with messages that no consumer has seen.
     pub(crate) may_lose_unconfirmed: bool,
-    /// An elected one waits for its slaves before it acknowledges a timer message.
+    /// With failover, even an asynchronous master waits until its slaves have a timer message.
     pub(crate) keeps_timer_messages: bool,
     /// A `Required` group serves consumers and administrators with one copy, which may be lost.
     pub(crate) may_lose_state: bool,

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use futures::future::{BoxFuture, join_all};
 use harness::simulation::{run_seeds, selected_seeds};
 use protocol::{RemotingCommand, request_code};
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::applications::Application;
@@ -58,7 +59,7 @@ fn repeat(history: &mut History, broker: ServerId, operation: Operation) {
     }
 }
 
-/// A history of one kind of episode, in which clients stay busy until an election has ended.
+/// A history of one kind of episode, in which clients stay busy for longer after each fault.
 fn repeat_episode(seed: u64, modes: &[Mode], draw: fn(&mut EpisodeGenerator<'_>) -> Vec<Fault>) {
     let rng = &mut Rng::with_seed(seed);
     let topology = Topology {
@@ -125,23 +126,34 @@ fn a_synchronous_master_acknowledges_only_what_a_slow_slave_has() {
 
 #[test]
 fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
-    run_seeds(selected_seeds(0..1), |seed| {
-        use ResourceKind::*;
+    run_seeds(selected_seeds(0..5), |seed| {
         let (mut history, master, slave) = start(Mode::FixedSync, seed);
-        let kind = [ConsumerOffset, RequestMode, Topic, ConsumerGroup, User][seed as usize % 5];
+        let change = |history: &mut History, name: &'static str| {
+            let clients = Arc::clone(&history.workload.clients);
+            let address = history.cluster.address(master);
+            history.cluster.block_on(async move {
+                let (admin, group) = (&clients.admin, consumer_group(0));
+                match seed % 5 {
+                    0 => {
+                        let clone =
+                            admin.clone_group_offset(&address, &group, name, Some(TOPIC), true);
+                        clone.await.is_ok()
+                    }
+                    1 => {
+                        let body = json!({"topic": TOPIC, "consumerGroup": group, "mode": name});
+                        let set = RemotingCommand::request(request_code::SET_MESSAGE_REQUEST_MODE);
+                        admin.call(&address, set.json_body(&body)).await.is_ok()
+                    }
+                    2 => clients.create_topic(&address, name, "").await,
+                    3 => clients.create_group(&address, name).await,
+                    _ => clients.create_user(&address, name).await,
+                }
+            })
+        };
+        // The names also serve as request modes.
+        assert!(change(&mut history, "POP"));
         history.apply(&Fault::Links(vec![slave], vec![master], LinkFault::Stall));
-        (history.workload).start(&history.cluster, master, Operation::Administer(kind));
-        for fault in [
-            Fault::IdleMs(1_000),
-            Fault::Kill(slave),
-            Fault::EmptyVolume(master),
-            Fault::RepairLinks,
-            Fault::Recover(slave),
-            Fault::Recover(master),
-        ] {
-            history.apply(&fault);
-        }
-        history.settle();
+        assert!(!change(&mut history, "PULL"), "confirmed with one copy");
     });
 }
 
