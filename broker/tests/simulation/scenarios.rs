@@ -499,6 +499,33 @@ fn a_master_is_elected_while_the_controllers_leader_reaches_no_broker() {
     });
 }
 
+/// Only on a direct connection does the controller see at once that a member has ended.
+#[test]
+fn heartbeats_are_not_forwarded_after_an_election_of_the_controllers_leader() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        let (mut history, ..) = start(Mode::FailoverPreferred, seed);
+        let name_servers = history.cluster.topology.name_servers();
+        for _ in 0..4 {
+            let master = history.master(0);
+            for fault in [Fault::Kill, Fault::Recover] {
+                name_servers
+                    .iter()
+                    .for_each(|id| history.apply(&fault(*id)));
+            }
+            history.settle();
+            history.idle(2_500);
+            history.apply(&Fault::Kill(master));
+            history.idle(1_000);
+            assert!(
+                history.cluster.master(0).is_some(),
+                "the kill is noticed only by a timeout"
+            );
+            history.apply(&Fault::Recover(master));
+            history.settle();
+        }
+    });
+}
+
 #[test]
 fn a_route_keeps_its_master_until_the_successor_has_registered() {
     run_seeds(selected_seeds(0..1), |seed| {

@@ -129,13 +129,14 @@ async fn send(
     let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
     let request = request.json_body(report);
     let mut reason = "the name servers have no leader: a majority of them must run".to_owned();
-    route
-        .forwarder
-        .take_if(|known| known.until <= Instant::now());
+    let expired = (route.forwarder).take_if(|known| known.until <= Instant::now());
     if let Some(result) = forward(failover, route, &request).await {
         return result;
     }
-    let period = failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
+    // One round also misses a leader that is elected during it. The next heartbeat then tries the
+    // direct way again, because only there does the leader see at once when this process ends.
+    let timeouts = expired.map_or(0, |_| FORWARDING_TIMEOUTS);
+    let period = failover.broker.node.settings.election_timeout.duration() * timeouts;
     let mut forwarder = None;
     for _ in addresses {
         let address = &addresses[route.leader];
@@ -174,8 +175,12 @@ async fn forward(
     let forwarder = route.forwarder.take()?;
     let request = request.clone().with_ext(FORWARD_TO, &forwarder.leader_id);
     let response = invoke(failover, &forwarder.address, request).await.ok()?;
-    (response.code != response_code::CONTROLLER_NOT_LEADER)
-        .then(|| read_response(&route.forwarder.insert(forwarder).address, response))
+    if response.code == response_code::CONTROLLER_NOT_LEADER {
+        return None;
+    }
+    let result = read_response(&forwarder.address, response);
+    route.forwarder = Some(forwarder);
+    Some(result)
 }
 
 async fn invoke(
