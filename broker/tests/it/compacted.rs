@@ -175,8 +175,11 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     assert_eq!(second.state.store.appended(), written);
     deleted_below(&first, end).await;
     deleted_below(&second, end).await;
-    eventually("the slave to have the copies", async || {
+    // Until then, retention could delete a file while the logs are compared.
+    eventually("both to have the copies, and only one file", async || {
+        let mut stores = [&first, &second].into_iter().map(|b| &b.state.store);
         level(&first, &second)
+            && stores.all(|s| s.written() <= s.min_phy_offset() + s.segment_size())
     })
     .await;
     same_log(&first, &second);
