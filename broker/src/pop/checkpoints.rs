@@ -290,7 +290,6 @@ fn copy_back(
                 match copy() {
                     Err(PutError::Busy(_)) if !signal.is_stopped() => {
                         broker.store.drive();
-                        broker.store.request_flush();
                         let written = broker.store.written();
                         broker.store.wait_flushed(written, FLUSH_TIMEOUT);
                         signal.sleep(BUSY_PAUSE);
@@ -322,8 +321,6 @@ fn copy_back(
     if messages == 0 {
         return Ok(());
     }
-    broker.store.drive();
-    broker.store.request_flush();
     while !(broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
         let is_lost = broker.acks.epoch() != epoch || broker.store.poisoned().is_some();
         if is_lost || signal.is_stopped() {

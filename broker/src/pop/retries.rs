@@ -260,8 +260,6 @@ fn copy(
         let message = copy_of(&record, &topic, &properties);
         end = append_inner(broker, &[message])?.end;
     }
-    broker.store.drive();
-    broker.store.request_flush();
     let is_safe = broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
     if is_safe {
         Ok(())

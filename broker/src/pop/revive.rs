@@ -546,11 +546,11 @@ impl PopRedelivery<'_> {
             }
         }
         drop(lease_queues);
-        broker.store.drive();
-        broker.store.request_flush();
         if !broker.wait_written(appended.end, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
+        // Not earlier: a sync covers only what is written, and another thread may be the writer.
+        broker.store.request_flush();
         let stats = &broker.node.stats;
         for (to, _) in &copies {
             stats.put(to.stats(stats), 1, 0);

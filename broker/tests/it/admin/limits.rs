@@ -8,22 +8,24 @@ use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use config::broker::FlushDiskType;
-use harness::{RecordingClient, TIMEOUT, TestBroker, eventually, free_port};
+use harness::{
+    AdjustableClock, RecordingClient, TIMEOUT, TestBroker, eventually, eventually_blocking,
+    free_port,
+};
 use protocol::body::ConsumeType;
 use protocol::{RemotingCommand, message, request_code as code, response_code};
 use store::{Clock, Disk, RealDisk, SystemClock};
 
 use super::support::*;
+use crate::pops::pop;
 use crate::support::metric;
 
 const OVER_THE_BOUND: &str = "[PC_SYNCHRONIZED]broker busy, start flow control for a while";
 
-/// File operations that the test can make fail or hang.
+/// File operations that the test can make fail or hang. Each has 0, an error number or [`STALL`].
 #[derive(Default)]
 struct FaultyDisk {
-    /// Error number of writes; 0 for none.
     write: AtomicI32,
-    /// Error number of syncs; 0 for none, -1: they do not return.
     sync: AtomicI32,
 }
 
@@ -31,22 +33,25 @@ const STALL: i32 = -1;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
+fn inject(fault: &AtomicI32) -> io::Result<()> {
+    loop {
+        match fault.load(Ordering::SeqCst) {
+            0 => return Ok(()),
+            STALL => std::thread::sleep(Duration::from_millis(1)), // a disk that does not answer
+            error => return Err(io::Error::from_raw_os_error(error)),
+        }
+    }
+}
+
 impl Disk for FaultyDisk {
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-        match self.write.load(Ordering::SeqCst) {
-            0 => RealDisk.write_at(file, buffers, position),
-            error => Err(io::Error::from_raw_os_error(error)),
-        }
+        inject(&self.write)?;
+        RealDisk.write_at(file, buffers, position)
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
-        loop {
-            match self.sync.load(Ordering::SeqCst) {
-                0 => return RealDisk.sync_data(file),
-                STALL => std::thread::sleep(Duration::from_millis(1)), // a disk that does not answer
-                error => return Err(io::Error::from_raw_os_error(error)),
-            }
-        }
+        inject(&self.sync)?;
+        RealDisk.sync_data(file)
     }
 }
 
@@ -561,4 +566,45 @@ async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
         assert_eq!(bodies(&one.await.unwrap()), ["second"]);
     }
     rig.stop().await;
+}
+
+/// The group's offset passes a message only when its retry is synced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_is_synced_although_another_thread_writes_it() {
+    const BODY_BYTES: usize = 64 << 10;
+    let disk = Arc::new(FaultyDisk::default());
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .disk(disk.clone())
+        .config(|config| {
+            config.flush_commit_log_least_pages = i32::MAX;
+            config.flush_commit_log_thorough_interval = i32::MAX;
+        })
+        .start()
+        .await;
+    let state = &rig.broker.state;
+    assert!(send(&rig.admin, &"x".repeat(BODY_BYTES)).await.is_success());
+    state.leases.wait_loaded().await;
+    assert_eq!(pop(&rig.admin, "G", "1", "0").await.len(), 1);
+
+    // The lease ends while the thread of a connection writes another message.
+    disk.write.store(STALL, Ordering::SeqCst);
+    let client = rig.client();
+    let sent = tokio::spawn(async move { send(&client, "second").await });
+    eventually_blocking("a write to be due", || {
+        state.store.appended() > state.store.written()
+    });
+    let retry_end = state.store.appended() + BODY_BYTES as u64;
+    clock.set_forward(Duration::from_mins(2));
+    eventually_blocking("the retry to be appended", || {
+        state.leases.signal().wake();
+        state.store.appended() > retry_end
+    });
+    disk.write.store(0, Ordering::SeqCst);
+    assert!(sent.await.unwrap().is_success());
+    eventually("the offset to pass the message", async || {
+        state.metadata.offsets.query("G", "T", 0) == Some(1)
+    })
+    .await;
 }
