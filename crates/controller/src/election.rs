@@ -38,7 +38,7 @@ const MAX_VERSION: u64 = 1 << 53;
 pub enum HeartbeatError {
     /// Two running processes have the same id.
     #[error(
-        "{address} is running as member {id} of this group: give each member its own brokerId above 0"
+        "{address} is running as member {id} of this group: unless that process has just ended, give each member its own brokerId above 0"
     )]
     DuplicateId {
         /// The id.

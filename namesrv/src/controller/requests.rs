@@ -46,7 +46,7 @@ const CHANGES: [i32; 2] = [request::CONTROLLER_ELECT_MASTER, request::CLEAN_BROK
 /// Limit of the wait for a switchover. The controller drops one that has not begun by then.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits of the wait for the leader's response to a forwarded request.
-const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(2);
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(2);
 const FORWARDED_CHANGE_TIMEOUT: Duration = Duration::from_secs(13);
 /// Limit of the bytes of waiting requests, for each of: reads, Raft messages, all others.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
@@ -565,7 +565,7 @@ impl ControllerRequestProcessor {
         let limit = if is_change {
             FORWARDED_CHANGE_TIMEOUT
         } else {
-            FORWARDED_READ_TIMEOUT
+            FORWARDING_TIMEOUT
         };
         let mut request = RemotingCommand::request(command.code).with_body(command.body);
         request.ext_fields = command.ext_fields;

@@ -25,7 +25,8 @@ const UNREGISTERED_TIMEOUTS: u32 = 3;
 /// Interval and time limit of the questions to other members.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Heartbeats go through a follower for this many election timeouts before the leader is tried again.
+/// After two rounds in a row have missed the leader, heartbeats go through a follower for this many
+/// election timeouts.
 const FORWARDING_TIMEOUTS: u32 = 5;
 
 /// The way to the controller's leader.
@@ -41,7 +42,8 @@ struct Forwarder {
     address: String,
     /// The leader's id in `controllerDLegerPeers`.
     leader_id: String,
-    until: Instant,
+    /// `None` if it forwards only the current heartbeat.
+    until: Option<Instant>,
 }
 
 /// Sends heartbeats until the broker stops: in intervals, and at once after an event.
@@ -129,14 +131,12 @@ async fn send(
     let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
     let request = request.json_body(report);
     let mut reason = "the name servers have no leader: a majority of them must run".to_owned();
-    let expired = (route.forwarder).take_if(|known| known.until <= Instant::now());
+    let is_expired = |known: &mut Forwarder| known.until.is_none_or(|at| at <= Instant::now());
+    let was_forwarded = route.forwarder.take_if(is_expired).is_some();
     if let Some(result) = forward(failover, route, &request).await {
         return result;
     }
-    // One round also misses a leader that is elected during it. The next heartbeat then tries the
-    // direct way again, because only there does the leader see at once when this process ends.
-    let timeouts = expired.map_or(0, |_| FORWARDING_TIMEOUTS);
-    let period = failover.broker.node.settings.election_timeout.duration() * timeouts;
+    let period = failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
     let mut forwarder = None;
     for _ in addresses {
         let address = &addresses[route.leader];
@@ -147,7 +147,9 @@ async fn send(
                     forwarder = Some(Forwarder {
                         address: address.clone(),
                         leader_id,
-                        until: Instant::now() + period,
+                        // One round also misses a leader that is elected during it. Only on a direct
+                        // connection does the leader see at once when this process ends.
+                        until: was_forwarded.then(|| Instant::now() + period),
                     });
                 }
             }
