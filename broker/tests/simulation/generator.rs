@@ -87,13 +87,22 @@ impl EpisodeGenerator<'_> {
             side.extend(self.slaves().into_iter().skip(1));
             side.extend(self.rng.bool().then(|| self.name_server()));
         }
+        let fault = self.pick(&[LinkFault::Stall, LinkFault::Stall, LinkFault::Reject]);
+        self.isolate(side, fault)
+    }
+
+    fn isolate(&self, side: Vec<ServerId>, fault: LinkFault) -> Fault {
         let mut others = self.topology.servers();
         others.retain(|id| !side.contains(id));
-        Fault::Links(
-            side,
-            others,
-            self.pick(&[LinkFault::Stall, LinkFault::Stall, LinkFault::Reject]),
-        )
+        Fault::Links(side, others, fault)
+    }
+
+    fn kill_master_and_repair_links(&self) -> [Fault; 3] {
+        [
+            Fault::Kill(self.master),
+            Fault::RepairLinks,
+            Fault::WaitMs(2_500),
+        ]
     }
 
     /// Replication is slow, so the master ends within a record, or while a slave catches up.
@@ -112,11 +121,7 @@ impl EpisodeGenerator<'_> {
             faults.extend([Fault::RepairLinks, narrow, Fault::Recover(slaves[0])]);
             faults.push(Fault::WaitMs(self.rng.u64(100..1_500)));
         }
-        faults.extend([
-            Fault::Kill(self.master),
-            Fault::RepairLinks,
-            Fault::WaitMs(2_500),
-        ]);
+        faults.extend(self.kill_master_and_repair_links());
         faults
     }
 
@@ -131,12 +136,8 @@ impl EpisodeGenerator<'_> {
         for id in slaves {
             faults.extend([Fault::EmptyVolume(id), Fault::Recover(id)]);
         }
-        faults.extend([
-            Fault::WaitMs(self.rng.u64(100..1_500)),
-            Fault::Kill(self.master),
-            Fault::RepairLinks,
-            Fault::WaitMs(2_500),
-        ]);
+        faults.push(Fault::WaitMs(self.rng.u64(100..1_500)));
+        faults.extend(self.kill_master_and_repair_links());
         faults
     }
 
@@ -164,13 +165,8 @@ impl EpisodeGenerator<'_> {
 
     /// The master is cut off from all servers, but not from its clients.
     pub(crate) fn isolation(&mut self) -> Vec<Fault> {
-        let mut others = self.topology.servers();
-        others.retain(|id| *id != self.master);
         let fault = self.pick(&[LinkFault::Stall, LinkFault::Reject]);
-        vec![
-            Fault::Links(vec![self.master], others, fault),
-            Fault::WaitMs(4_000),
-        ]
+        vec![self.isolate(vec![self.master], fault), Fault::WaitMs(4_000)]
     }
 
     /// The master changes while requests that a slave has forwarded are on their way.
@@ -395,7 +391,7 @@ impl EpisodeGenerator<'_> {
 
     pub(crate) fn any(&mut self) -> Episode {
         let (topology, node) = (self.topology, [self.broker(), self.name_server()]);
-        let mut faults = match self.rng.u8(..45) {
+        let mut faults = match self.rng.u8(..48) {
             29 | 31 | 32 | 39 if topology.escapes() => {
                 let fault = self.pick(&[Fault::Pause, Fault::Pause, Fault::Kill]);
                 vec![fault(self.master), Fault::IdleMs(LONG_MS / 3)]
@@ -489,6 +485,9 @@ impl EpisodeGenerator<'_> {
             27 | 28 if topology.mode.requires_two_copies() || topology.mode == Mode::FixedSync => {
                 self.loss_of_master_that_is_ahead()
             }
+            41 if topology.mode.has_controller() => self.interrupted_refill(),
+            42 if topology.mode.has_controller() => self.interrupted_join(),
+            43 if topology.mode.elects_master() => self.isolation(),
             29 => {
                 let fault = self.pick(&[LinkFault::Stall, LinkFault::Reject]);
                 vec![

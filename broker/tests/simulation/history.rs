@@ -228,9 +228,13 @@ impl History {
                 sleep(Duration::from_millis(TICK_MS)).await;
             }
         };
-        let limit = Duration::from_millis(ELECTION_LIMIT_MS);
-        let task = (self.cluster.clients).spawn(async move { timeout(limit, has_slave).await });
+        let deadline_ms = self.cluster.now_ms() + RECOVERY_LIMIT_MS;
+        let task = self.cluster.clients.spawn(has_slave);
         while !task.is_finished() {
+            assert!(
+                self.cluster.now_ms() < deadline_ms,
+                "no slave of {master:?} joins the in-sync set"
+            );
             self.load(TICK_MS);
         }
     }

@@ -128,7 +128,7 @@ fn a_synchronous_master_acknowledges_only_what_a_slow_slave_has() {
 fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
     run_seeds(selected_seeds(0..5), |seed| {
         let (mut history, master, slave) = start(Mode::FixedSync, seed);
-        let change = |history: &mut History, name: &'static str| {
+        let change = |history: &mut History, name: &'static str, mode: &'static str| {
             let clients = Arc::clone(&history.workload.clients);
             let address = history.cluster.address(master);
             history.cluster.block_on(async move {
@@ -140,7 +140,7 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
                         clone.await.is_ok()
                     }
                     1 => {
-                        let body = json!({"topic": TOPIC, "consumerGroup": group, "mode": name});
+                        let body = json!({"topic": TOPIC, "consumerGroup": group, "mode": mode});
                         let set = RemotingCommand::request(request_code::SET_MESSAGE_REQUEST_MODE);
                         admin.call(&address, set.json_body(&body)).await.is_ok()
                     }
@@ -150,10 +150,12 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
                 }
             })
         };
-        // The names also serve as request modes.
-        assert!(change(&mut history, "POP"));
+        assert!(change(&mut history, "first", "POP"));
         history.apply(&Fault::Links(vec![slave], vec![master], LinkFault::Stall));
-        assert!(!change(&mut history, "PULL"), "confirmed with one copy");
+        assert!(
+            !change(&mut history, "second", "PULL"),
+            "confirmed with one copy"
+        );
     });
 }
 
@@ -503,7 +505,12 @@ fn a_master_is_elected_while_the_controllers_leader_reaches_no_broker() {
 #[test]
 fn heartbeats_are_not_forwarded_after_an_election_of_the_controllers_leader() {
     run_seeds(selected_seeds(0..2), |seed| {
-        let (mut history, ..) = start(Mode::FailoverPreferred, seed);
+        let modes = [
+            Mode::FailoverPreferred,
+            Mode::FailoverRequired,
+            Mode::FailoverAsync,
+        ];
+        let (mut history, ..) = start(modes[seed as usize % modes.len()], seed);
         let name_servers = history.cluster.topology.name_servers();
         for _ in 0..4 {
             let master = history.master(0);
