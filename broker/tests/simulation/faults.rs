@@ -41,7 +41,7 @@ pub(crate) enum Fault {
     IdleMs(u64),
     /// Waits under load until the role of a broker changes, but not for long.
     AwaitRoleChange,
-    /// The same until this master has a slave in its in-sync set.
+    /// Waits under load until this master has a slave in its in-sync set. Fails if none joins.
     AwaitInSync(ServerId),
     /// Waits without requests until the servers that stop have ended.
     AwaitExits,

@@ -17,7 +17,7 @@ use protocol::{RemotingCommand, message, request_code as code, response_code};
 use store::{Clock, Disk, RealDisk, SystemClock};
 
 use super::support::*;
-use crate::pops::pop;
+use crate::pops::pop_request;
 use crate::support::metric;
 
 const OVER_THE_BOUND: &str = "[PC_SYNCHRONIZED]broker busy, start flow control for a while";
@@ -32,6 +32,22 @@ struct FaultyDisk {
 const STALL: i32 = -1;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
+
+/// Stalls an operation until it is dropped, so that a failing test can still stop its broker.
+struct StallGuard<'a>(&'a AtomicI32);
+
+impl<'a> StallGuard<'a> {
+    fn new(fault: &'a AtomicI32) -> Self {
+        fault.store(STALL, Ordering::SeqCst);
+        Self(fault)
+    }
+}
+
+impl Drop for StallGuard<'_> {
+    fn drop(&mut self) {
+        self.0.store(0, Ordering::SeqCst);
+    }
+}
 
 fn inject(fault: &AtomicI32) -> io::Result<()> {
     loop {
@@ -572,6 +588,7 @@ async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_is_synced_although_another_thread_writes_it() {
     const BODY_BYTES: usize = 64 << 10;
+    const HOUR: Duration = Duration::from_hours(1);
     let disk = Arc::new(FaultyDisk::default());
     let clock = Arc::new(AdjustableClock::default());
     let rig = TestBroker::builder()
@@ -584,27 +601,37 @@ async fn a_retry_is_synced_although_another_thread_writes_it() {
         .start()
         .await;
     let state = &rig.broker.state;
-    assert!(send(&rig.admin, &"x".repeat(BODY_BYTES)).await.is_success());
     state.leases.wait_loaded().await;
-    assert_eq!(pop(&rig.admin, "G", "1", "0").await.len(), 1);
+    for lease in [HOUR, 3 * HOUR] {
+        assert!(send(&rig.admin, &"x".repeat(BODY_BYTES)).await.is_success());
+        let pop = pop_request("G", "T", "1", "0")
+            .with_ext("invisibleTime", lease.as_millis().to_string());
+        assert!(rig.admin.send(pop).await.is_success());
+    }
+    let offset = || state.metadata.offsets.query("G", "T", 0);
+    // The first retry creates the retry topic, which needs a disk that works.
+    clock.set_forward(2 * HOUR);
+    eventually("the first retry", async || offset() == Some(1)).await;
+    assert!(
+        state
+            .store
+            .wait_flushed(harness::settled_log_end(&rig.broker), TIMEOUT)
+    );
 
-    // The lease ends while the thread of a connection writes another message.
-    disk.write.store(STALL, Ordering::SeqCst);
+    // The second lease ends while the thread of a connection writes another message.
+    let stall = StallGuard::new(&disk.write);
     let client = rig.client();
-    let sent = tokio::spawn(async move { send(&client, "second").await });
+    let sent = tokio::spawn(async move { send(&client, "other").await });
     eventually_blocking("a write to be due", || {
         state.store.appended() > state.store.written()
     });
     let retry_end = state.store.appended() + BODY_BYTES as u64;
-    clock.set_forward(Duration::from_mins(2));
+    clock.set_forward(4 * HOUR);
     eventually_blocking("the retry to be appended", || {
         state.leases.signal().wake();
         state.store.appended() > retry_end
     });
-    disk.write.store(0, Ordering::SeqCst);
+    drop(stall);
     assert!(sent.await.unwrap().is_success());
-    eventually("the offset to pass the message", async || {
-        state.metadata.offsets.query("G", "T", 0) == Some(1)
-    })
-    .await;
+    eventually("the second retry", async || offset() == Some(2)).await;
 }
