@@ -78,10 +78,12 @@ async fn call<R: prost::Message + Default>(
 
 /// Sends a half message that the ledger does not know. Returns the request that decides it.
 pub(crate) async fn begin_transaction(
+    clients: &Clients,
     target: &Target,
-    topic: &str,
     commits: bool,
 ) -> EndTransactionRequest {
+    let (topic, kind) = ("transactions", "+message.type=TRANSACTION");
+    assert!(clients.create_topic(&target.address, topic, kind).await);
     let topic = Some(Resource::named(topic));
     let messages = vec![Message {
         topic: topic.clone(),

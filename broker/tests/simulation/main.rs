@@ -50,3 +50,8 @@ fn a_seed_of_a_cluster_replays_exactly() {
 fn a_copy_with_a_smaller_disk_makes_room_and_keeps_waiting_messages() {
     run_seeds(selected_seeds(0..2), retention::run);
 }
+
+#[test]
+fn an_empty_member_gets_the_topics_of_expired_files() {
+    run_seeds(selected_seeds(0..2), retention::refill_after_expiry);
+}

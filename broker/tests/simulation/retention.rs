@@ -6,8 +6,9 @@ use harness::send_request;
 
 use crate::audit::{check_keys, settled_master};
 use crate::client::{Clients, Target, message_id};
+use crate::faults::Fault;
 use crate::history::History;
-use crate::ledger::{COMPACTED_TOPIC, TOPIC};
+use crate::ledger::{COMPACTED_TOPIC, ResourceKind, TOPIC};
 use crate::topology::{Mode, Topology};
 
 const MODES: [Mode; 4] = [
@@ -139,4 +140,36 @@ pub(crate) fn run(seed: u64) {
         }
         Ok(())
     });
+}
+
+/// Topics are created up to the end of a file, which expires before the master has appended their
+/// rows again. Then a slave loses its volume.
+pub(crate) fn refill_after_expiry(seed: u64) {
+    let topology = Topology {
+        expires_files: true,
+        ..Topology::of(MODES[seed as usize % MODES.len()])
+    };
+    let mut history = History::start(topology, seed);
+    let (master, members) = (history.master(0), topology.members(0));
+    while history.cluster.last_file(master) == 0 {
+        let clients = history.workload.clients.clone();
+        let address = history.cluster.address(master);
+        let topic = format!("name-of-topic-{}", history.cluster.now_ms());
+        history.cluster.block_on(async move {
+            assert!(clients.create_topic(&address, &topic, "").await);
+            let send = send_request(&topic, 0, 2, "", &BODY);
+            clients.admin.call(&address, send).await.unwrap();
+            (clients.ledger.lock().group(0).resources).insert((ResourceKind::Topic, topic), true);
+        });
+    }
+    history.settle();
+    let end = history.cluster.last_file(master);
+    for id in &members {
+        history.cluster.server(*id).volume.age_log_before(end);
+    }
+    history.idle(6_000);
+    let slave = members.into_iter().find(|id| *id != master).unwrap();
+    history.apply(&Fault::EmptyVolume(slave));
+    history.apply(&Fault::Recover(slave));
+    history.settle();
 }

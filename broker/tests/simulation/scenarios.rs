@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures::future::{BoxFuture, join_all};
+use grpc::message::{EndTransactionRequest, Resource};
 use harness::simulation::{run_seeds, selected_seeds};
 use protocol::{RemotingCommand, request_code};
 use serde_json::json;
@@ -310,9 +311,7 @@ fn a_decision_is_confirmed_over_both_protocols_only_when_it_has_its_copies() {
             // The half message is sent before the faults, and its decision after them.
             let (decision,) = history.cluster.block_on(async move {
                 let decision: BoxFuture<'_, bool> = if is_grpc {
-                    let (topic, kind) = ("transactions", "+message.type=TRANSACTION");
-                    assert!(clients.create_topic(&target.address, topic, kind).await);
-                    let request = grpc_client::begin_transaction(&target, topic, commits).await;
+                    let request = grpc_client::begin_transaction(&clients, &target, commits).await;
                     Box::pin(async move { grpc_client::end_transaction(&target, request).await })
                 } else {
                     let half = clients.send_deferred(&target, HALF_MESSAGE_PROPERTIES);
@@ -325,6 +324,28 @@ fn a_decision_is_confirmed_over_both_protocols_only_when_it_has_its_copies() {
             history.idle(100);
             assert_eq!(history.cluster.block_on(decision), faults.is_empty());
         }
+    });
+}
+
+#[test]
+fn a_slave_passes_on_its_masters_refusal_over_grpc() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        let mode = [Mode::DLedger, Mode::FailoverPreferred][seed as usize % 2];
+        let (mut history, master, slave) = start(mode, seed);
+        let clients = Arc::clone(&history.workload.clients);
+        let [master, slave] = [master, slave].map(|id| target_of(&history, id));
+        history.cluster.block_on(async move {
+            let decision = grpc_client::begin_transaction(&clients, &master, true).await;
+            let for_other_topic = EndTransactionRequest {
+                topic: Some(Resource::named(TOPIC)),
+                ..decision.clone()
+            };
+            for target in [&master, &slave] {
+                let is_confirmed = grpc_client::end_transaction(target, for_other_topic.clone());
+                assert!(!is_confirmed.await, "{target:?} has confirmed");
+            }
+            assert!(grpc_client::end_transaction(&slave, decision).await);
+        });
     });
 }
 
@@ -459,6 +480,28 @@ fn a_group_without_the_controller_goes_on_after_a_pause_of_its_master() {
             history.apply(&fault);
         }
         history.await_sends(RECOVERY_LIMIT_MS);
+    });
+}
+
+/// The controller's leader still has its lease when it learns of the kill.
+#[test]
+fn a_controller_without_its_majority_elects_no_master() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, ..) = start(Mode::FailoverPreferred, seed);
+        let name_servers = history.cluster.topology.name_servers();
+        for survivor in &name_servers {
+            let mut victims = vec![history.master(0)];
+            victims.extend(name_servers.iter().filter(|id| *id != survivor));
+            for id in &victims {
+                history.apply(&Fault::Kill(*id));
+            }
+            history.idle(3_000);
+            assert_eq!(history.cluster.master(0), None, "elected by {survivor:?}");
+            for id in victims {
+                history.apply(&Fault::Recover(id));
+            }
+            history.settle();
+        }
     });
 }
 
