@@ -466,6 +466,31 @@ fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
     });
 }
 
+/// The master reads the requests when it resumes, before it notices that its lease has expired.
+#[test]
+fn a_change_at_a_paused_master_reaches_all_members_or_none() {
+    run_seeds(selected_seeds(0..4), |seed| {
+        use Mode::{DLedger, FailoverAsync, FixedAsync, FixedSync};
+        use ResourceKind::{ConsumerGroup, ConsumerOffset, RequestMode, Topic, User};
+        let mode = [FixedSync, FixedAsync, FailoverAsync, DLedger][seed as usize % 4];
+        let kind = [Topic, ConsumerOffset, ConsumerGroup, RequestMode, User][seed as usize / 4 % 5];
+        let topology = Topology {
+            groups: 1 + u8::from(mode.has_fixed_slaves()),
+            slave_acts: mode.has_fixed_slaves(),
+            ..Topology::of(mode)
+        };
+        let mut history = History::start(topology, seed);
+        let master = history.master(0);
+        repeat(&mut history, master, Operation::Administer(kind));
+        history.settle();
+        history.apply(&Fault::Pause(master));
+        repeat(&mut history, master, Operation::Administer(kind));
+        history.idle(fastrand::u64(9_000..20_000));
+        history.apply(&Fault::Recover(master));
+        history.settle();
+    });
+}
+
 #[test]
 fn a_group_without_the_controller_goes_on_after_a_pause_of_its_master() {
     run_seeds(selected_seeds(0..1), |seed| {

@@ -166,9 +166,9 @@ impl StateLog {
             position: None,
         };
         let position = self.log_deletion(&mut inner, row, entry_end);
-        let has_controller = self.store.is_gated() && !self.store.is_raft_log();
-        if has_controller && inner.needs_snapshot && !self.is_writer() {
-            // The role has ended before the record was appended, and no snapshot will have it.
+        if !self.store.is_raft_log() && inner.needs_snapshot && !self.is_writer() {
+            // The role or the lease has ended before the record was appended, so no snapshot will
+            // have it.
             self.store.set_topic_blocked(topic, false);
             return Ok(());
         }

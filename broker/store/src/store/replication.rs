@@ -229,11 +229,6 @@ impl MessageStore {
         self.set_confirm(ConfirmOffsetMode::External);
     }
 
-    /// Whether [`MessageStore::append`] needs an open gate.
-    pub fn is_gated(&self) -> bool {
-        self.append.lock().is_gated
-    }
-
     /// Takes back [`MessageStore::advance_confirm`] for all that is appended from now on. Returns
     /// the end of the log.
     pub fn hold_confirm(&self) -> u64 {
