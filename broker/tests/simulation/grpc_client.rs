@@ -6,9 +6,9 @@ use anyhow::Result;
 use bytes::{Buf as _, Bytes};
 use grpc::message::{
     AckMessageEntry, AckMessageRequest, AckMessageResponse, EndTransactionRequest,
-    EndTransactionResponse, Message, MessageQueue, ReceiveMessageRequest, ReceiveMessageResponse,
-    Resource, SendMessageRequest, SendMessageResponse, Status, SystemProperties, message_type,
-    resolution,
+    EndTransactionResponse, Message, MessageQueue, QueryRouteRequest, QueryRouteResponse,
+    ReceiveMessageRequest, ReceiveMessageResponse, Resource, SendMessageRequest,
+    SendMessageResponse, Status, SystemProperties, message_type, resolution,
 };
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
@@ -74,6 +74,16 @@ async fn call<R: prost::Message + Default>(
         messages.push(R::decode(frames.split_to(length)).unwrap());
     }
     Ok(messages)
+}
+
+/// Whether the broker returns the route of the main topic in time.
+pub(crate) async fn query_route(target: &Target) -> bool {
+    let request = QueryRouteRequest {
+        topic: Some(Resource::named(TOPIC)),
+        endpoints: None,
+    };
+    let response = call(target, "QueryRoute", request).await;
+    matches!(response.as_deref(), Ok([QueryRouteResponse { status, .. }]) if is_ok(status))
 }
 
 /// Sends a half message that the ledger does not know. Returns the request that decides it.

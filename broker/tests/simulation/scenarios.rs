@@ -531,6 +531,39 @@ fn a_controller_without_its_majority_elects_no_master() {
 }
 
 #[test]
+fn routes_are_served_while_all_name_servers_but_one_hang() {
+    run_seeds(selected_seeds(0..3), |seed| {
+        let (mut history, master, _) = start(Mode::FailoverPreferred, seed);
+        let mut hanging = history.cluster.topology.name_servers();
+        hanging.remove(seed as usize % 3);
+        for id in hanging {
+            history.apply(&Fault::Pause(id));
+        }
+        history.idle(6_000);
+        let target = target_of(&history, master);
+        let query = async move { grpc_client::query_route(&target).await };
+        assert!(history.cluster.block_on(query), "no route in time");
+    });
+}
+
+#[test]
+fn a_promotion_succeeds_once_while_a_name_server_hangs() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, _, slave) = start(Mode::FailoverPreferred, seed);
+        let hanging = ServerId::NameServer((seed % 3) as u8);
+        history.apply(&Fault::Pause(hanging));
+        history.idle(RECOVERY_LIMIT_MS);
+        let admin = history.workload.clients.admin.clone();
+        let promotion = async move { admin.promote(&group_name(0), None, false).await };
+        history.cluster.block_on(promotion).unwrap();
+        history.apply(&Fault::Recover(hanging));
+        history.idle(2_000);
+        history.settle();
+        assert_eq!(history.master(0), slave);
+    });
+}
+
+#[test]
 fn a_master_that_reaches_no_name_server_is_replaced() {
     run_seeds(selected_seeds(0..2), |seed| {
         let mode = [Mode::DLedger, Mode::FailoverAsync][seed as usize % 2];

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use config::properties;
 use config::properties::Properties;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use protocol::body::*;
+use protocol::response_code::{CONTROLLER_NOT_LEADER, SYSTEM_BUSY, SYSTEM_ERROR};
 use protocol::{RemotingCommand, json, request_code};
 use remoting::client::RemotingClient;
 use remoting::signature::Credentials;
@@ -20,6 +23,9 @@ use crate::paging::{MetadataPageAssembler, MetadataPagingStep, MetadataTablePage
 
 /// Rows in one page of a table. This fits into a frame, however long the names are.
 const PAGE_SIZE: usize = 2_000;
+/// A read also goes to the next name server after this time without a response. Brokers read on
+/// behalf of clients, which give up after 3 s.
+const HEDGING_DELAY: Duration = Duration::from_millis(500);
 
 /// A table that brokers of 5.4 and later return in pages.
 pub(crate) struct PagedMetadataTableSpec {
@@ -115,21 +121,46 @@ impl AdminClient {
         successful(address, self.invoke(address, request).await?)
     }
 
-    /// Sends a request to the name servers in turn, until one answers.
-    pub(crate) async fn call_name_server(
+    /// Returns the address and the response of the first name server that answers. The request must
+    /// be idempotent, because several may get it.
+    pub async fn call_name_server(
         &self,
         request: RemotingCommand,
     ) -> Result<(String, RemotingCommand)> {
-        let mut last = AdminError::NoNameServer;
-        for address in self.name_server_addresses().await? {
-            let address = address.to_string();
-            match self.call(&address, request.clone()).await {
-                Ok(response) => return Ok((address, response)),
-                Err(error @ AdminError::Invoke(_)) => last = error,
-                Err(error) => return Err(error),
+        let call = |address: String| async {
+            let response = self.call(&address, request.clone()).await?;
+            Ok((address, response))
+        };
+        self.hedge(call, &[SYSTEM_ERROR, SYSTEM_BUSY]).await
+    }
+
+    /// Calls the name servers in turn, with hedging as in gRPC (gRFC A6): the next call begins when
+    /// one fails, or after [`HEDGING_DELAY`]. The first response is the result, unless it has one
+    /// of the `non_fatal_codes`.
+    pub(crate) async fn hedge<T, F: Future<Output = Result<T>>>(
+        &self,
+        call: impl Fn(String) -> F,
+        non_fatal_codes: &[i32],
+    ) -> Result<T> {
+        let mut addresses = self.name_server_addresses().await?.into_iter();
+        let (mut calls, mut last) = (FuturesUnordered::new(), AdminError::NoNameServer);
+        loop {
+            calls.extend(addresses.next().map(|address| call(address.to_string())));
+            let Ok(finished) = tokio::time::timeout(HEDGING_DELAY, calls.next()).await else {
+                continue;
+            };
+            let error = match finished {
+                Some(Err(error)) if error.code().is_none_or(|c| non_fatal_codes.contains(&c)) => {
+                    error
+                }
+                Some(result) => return result,
+                None => return Err(last),
+            };
+            // "No leader" says more than the failure of a further name server.
+            if last.code() != Some(CONTROLLER_NOT_LEADER) {
+                last = error;
             }
         }
-        Err(last)
     }
 
     /// Sends a request to every name server, because they do not exchange data. All are tried; the

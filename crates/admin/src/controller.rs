@@ -31,15 +31,13 @@ impl AdminClient {
     /// All groups as the controller's leader sees them.
     pub async fn controller_groups(&self) -> Result<Vec<GroupStatus>> {
         let request = RemotingCommand::request(request_code::CONTROLLER_GROUP_STATUS);
-        let (address, response) = self.call_controller(request, true).await?;
+        let (address, response) = self.read_controller(request).await?;
         body(&address, &response)
     }
 
     /// Master and in-sync set of these groups, in upstream's form. Unknown groups are left out.
     pub async fn sync_state(&self, groups: &[String]) -> Result<BrokerReplicasInfo> {
-        let request = RemotingCommand::request(request_code::CONTROLLER_GET_SYNC_STATE_DATA);
-        let request = request.json_body(&groups);
-        let (address, response) = self.call_controller(request, true).await?;
+        let (address, response) = self.read_controller(sync_state_request(groups)).await?;
         body(&address, &response)
     }
 
@@ -69,9 +67,9 @@ impl AdminClient {
         fields: &ElectMasterRequestHeader,
     ) -> Result<ElectMasterResponseHeader> {
         let request = request(request_code::CONTROLLER_ELECT_MASTER, fields);
+        let address = self.find_controller(&fields.broker_name).await?;
         let patient = self.clone().with_timeout(PROMOTE_TIMEOUT);
-        let (address, response) = patient.call_controller(request, false).await?;
-        header(&address, &response)
+        header(&address, &patient.call_leader(&address, &request).await?)
     }
 
     /// Makes the controller forget stopped members of a group, or a whole stopped group.
@@ -80,7 +78,8 @@ impl AdminClient {
         fields: &CleanControllerBrokerDataRequestHeader,
     ) -> Result<()> {
         let request = request(request_code::CLEAN_BROKER_DATA, fields);
-        self.call_controller(request, false).await.map(drop)
+        let address = self.find_controller(&fields.broker_name).await?;
+        self.call_leader(&address, &request).await.map(drop)
     }
 
     /// The group of a broker in controller mode, as that broker sees it.
@@ -89,37 +88,22 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// Sends a request to the name servers in turn, until it reaches the controller's leader. One
-    /// whose outcome is unknown is sent again only if it `is_repeatable`.
-    async fn call_controller(
-        &self,
-        request: RemotingCommand,
-        is_repeatable: bool,
-    ) -> Result<(String, RemotingCommand)> {
-        let mut last = AdminError::NoNameServer;
-        for address in self.name_server_addresses().await? {
-            let address = address.to_string();
-            let error = match self.call_leader(&address, &request).await {
-                Ok(response) => return Ok((address, response)),
-                Err(error) => error,
-            };
-            let may_go_on = match &error {
-                AdminError::Invoke(InvokeError::Connect(..)) => true,
-                AdminError::Invoke(_) => is_repeatable,
-                other => matches!(
-                    other.code(),
-                    Some(CONTROLLER_NOT_LEADER | REQUEST_CODE_NOT_SUPPORTED)
-                ),
-            };
-            if !may_go_on {
-                return Err(error);
-            }
-            // "No leader" says more than the failure of a further name server.
-            if last.code() != Some(CONTROLLER_NOT_LEADER) {
-                last = error;
-            }
-        }
-        Err(last)
+    /// A name server that has just reached the controller's leader. A change is sent only there,
+    /// because one that hangs would pass it on when it resumes.
+    async fn find_controller(&self, group: &str) -> Result<String> {
+        let request = sync_state_request(&[group.to_owned()]);
+        Ok(self.read_controller(request).await?.0)
+    }
+
+    /// Returns the first name server through which a read reaches the controller's leader, and the
+    /// response.
+    async fn read_controller(&self, request: RemotingCommand) -> Result<(String, RemotingCommand)> {
+        let call = |address: String| async {
+            let response = self.call_leader(&address, &request).await?;
+            Ok((address, response))
+        };
+        self.hedge(call, &[CONTROLLER_NOT_LEADER, REQUEST_CODE_NOT_SUPPORTED])
+            .await
     }
 
     /// Sends a request to `address`, and then to the leader if the response names one.
@@ -142,4 +126,8 @@ impl AdminClient {
         }
         successful(address, response)
     }
+}
+
+fn sync_state_request(groups: &[String]) -> RemotingCommand {
+    RemotingCommand::request(request_code::CONTROLLER_GET_SYNC_STATE_DATA).json_body(&groups)
 }

@@ -112,39 +112,25 @@ impl TopicRouteCache {
         }
     }
 
-    /// Asks the name servers in turn, until one answers.
     async fn fetch(
         &self,
         topic: &str,
     ) -> Result<Option<(Arc<TopicRouteData>, GrpcPortMap)>, String> {
-        let admin = self.admin();
         let request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
             .with_ext("topic", topic)
             .with_ext("acceptStandardJsonOnly", "true")
             .with_ext(GRPC_PORT_FIELD, "true");
-        let mut failure = String::new();
-        for address in admin
-            .name_server_addresses()
-            .await
-            .map_err(|error| error.to_string())?
-        {
-            match admin.call(&address.to_string(), request.clone()).await {
-                Ok(response) => {
-                    let route =
-                        json::from_slice(&response.body).map_err(|error| error.to_string())?;
-                    let ports = response
-                        .ext_fields
-                        .iter()
-                        .filter_map(|(address, port)| Some((address.clone(), port.parse().ok()?)));
-                    return Ok(Some((Arc::new(route), Arc::new(ports.collect()))));
-                }
-                Err(error) if error.code() == Some(response_code::TOPIC_NOT_EXIST) => {
-                    return Ok(None);
-                }
-                Err(error) => failure = error.to_string(),
-            }
-        }
-        Err(failure)
+        let response = match self.admin().call_name_server(request).await {
+            Ok((_, response)) => response,
+            Err(error) if error.code() == Some(response_code::TOPIC_NOT_EXIST) => return Ok(None),
+            Err(error) => return Err(error.to_string()),
+        };
+        let route = json::from_slice(&response.body).map_err(|error| error.to_string())?;
+        let ports = response
+            .ext_fields
+            .iter()
+            .filter_map(|(address, port)| Some((address.clone(), port.parse().ok()?)));
+        Ok(Some((Arc::new(route), Arc::new(ports.collect()))))
     }
 
     /// The addresses that clients outside of the brokers' network use instead of those in routes.
