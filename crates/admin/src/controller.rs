@@ -11,7 +11,7 @@ use protocol::controller::admin::{
     ElectMasterResponseHeader, GetMetaDataResponseHeader,
 };
 use protocol::controller::{GroupStatus, MemberId, MemberStatus};
-use protocol::response_code::{CONTROLLER_NOT_LEADER, REQUEST_CODE_NOT_SUPPORTED};
+use protocol::response_code::{CONTROLLER_NOT_LEADER, REQUEST_CODE_NOT_SUPPORTED, SYSTEM_BUSY};
 use protocol::{RemotingCommand, request_code};
 use remoting::InvokeError;
 
@@ -92,7 +92,16 @@ impl AdminClient {
     /// because one that hangs would pass it on when it resumes.
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
-        Ok(self.read_controller(request).await?.0)
+        match self.read_controller(request).await {
+            // Changes have a limit of their own, so that reads cannot keep them out.
+            Ok((address, _))
+            | Err(AdminError::Refused {
+                address,
+                code: SYSTEM_BUSY,
+                ..
+            }) => Ok(address),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the first name server through which a read reaches the controller's leader, and the
