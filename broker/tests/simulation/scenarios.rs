@@ -737,14 +737,71 @@ fn the_only_complete_log_is_copied_from_a_full_disk() {
         ] {
             history.apply(&fault);
         }
-        if topology.lacks_spare_files {
-            history.idle(RECOVERY_LIMIT_MS);
-            let status = history.cluster.readiness(master).unwrap().unwrap_err();
-            assert!(status.contains("--accept-loss"), "{status}");
-            accept_loss(&mut history);
-        }
         history.await_sends(RECOVERY_LIMIT_MS);
         history.apply(&FillDisk(slave, 0));
+        history.settle();
+    });
+}
+
+#[test]
+fn a_person_can_give_up_a_log_that_cannot_be_copied_from_a_full_disk() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        use Fault::*;
+        let topology = Topology {
+            lacks_spare_files: true,
+            ..Topology::of(Mode::FailoverPreferred)
+        };
+        let mut history = History::start(topology, seed);
+        let master = history.master(0);
+        let slave = ServerId::Broker(0, 1 - master.ordinal());
+        for fault in [
+            Links(vec![slave], vec![master], LinkFault::Reject),
+            IdleMs(5_000),
+            FillDisk(master, 100),
+            Kill(master),
+            Recover(master),
+            IdleMs(RECOVERY_LIMIT_MS),
+        ] {
+            history.apply(&fault);
+        }
+        let status = history.cluster.readiness(slave).unwrap().unwrap_err();
+        assert!(status.contains("--accept-loss"), "{status}");
+        accept_loss(&mut history);
+        history.apply(&RepairLinks);
+        history.apply(&FillDisk(master, 0));
+        history.settle();
+    });
+}
+
+#[test]
+fn a_master_that_cannot_save_its_epoch_serves_again_or_hands_over() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        use Fault::*;
+        let topology = Topology {
+            lacks_spare_files: true,
+            cleans_forcibly: false,
+            ..Topology::of([Mode::FailoverPreferred, Mode::FailoverAsync][seed as usize / 6 % 2])
+        };
+        let mut history = History::start(topology, seed);
+        let master = history.master(0);
+        let slave = ServerId::Broker(0, 1 - master.ordinal());
+        for fault in [Kill(slave), WaitMs(5_000), FillDisk(master, 100)] {
+            history.apply(&fault);
+        }
+        for _ in 0..=seed % 3 {
+            for fault in [Kill(master), Recover(master), IdleMs(7_000)] {
+                history.apply(&fault);
+            }
+            assert_eq!(history.cluster.master(0), None);
+            let status = history.cluster.readiness(master).unwrap().unwrap_err();
+            assert!(status.contains("disk"), "{status}");
+        }
+        let mut repairs = [Recover(slave), FillDisk(master, 0)];
+        repairs.rotate_left(seed as usize % 2);
+        for repair in repairs {
+            history.apply(&repair);
+            history.await_sends(RECOVERY_LIMIT_MS);
+        }
         history.settle();
     });
 }

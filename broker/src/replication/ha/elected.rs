@@ -65,6 +65,10 @@ impl AssignmentTask<'_> {
         i64::try_from(self.failover.member().id()).unwrap_or(i64::MAX)
     }
 
+    fn may_lead(&self) -> bool {
+        self.failover.member().last_report().may_lead
+    }
+
     async fn unless_reassigned<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -89,8 +93,18 @@ impl AssignmentTask<'_> {
         let wants_successor = || failover.member().successor().is_some();
         if let Err(reason) = self.begin_epoch(epoch).await {
             tracing::warn!(epoch, reason, "cannot begin to serve as master");
-            // The member resigns after its timeout.
-            return self.unless_reassigned(std::future::pending()).await;
+            if failover.member().leading_epoch() != Some(epoch) {
+                // The member resigns after its timeout.
+                return self.unless_reassigned(std::future::pending()).await;
+            }
+            // The epoch is not on disk, so it must stay without records. If no slave connects, the
+            // resignation tells the controller that the group is stuck.
+            let deadline = Instant::now() + broker.node.settings.election_timeout.duration();
+            let expects_slave = || Instant::now() < deadline || !broker.replicas.list().is_empty();
+            while !wants_successor() && !self.may_lead() && expects_slave() {
+                self.unless_reassigned(sleep(HEARTBEAT_INTERVAL)).await?;
+            }
+            return self.hand_over(epoch).await;
         }
         // Like the first entry of a Raft leader: what this log has must be confirmed before it is
         // shown, and be in its queues before the next message gets an offset.
@@ -125,6 +139,9 @@ impl AssignmentTask<'_> {
     }
 
     /// Drops a partial last record, syncs the log and then the epoch, and lets slaves connect.
+    ///
+    /// A member with a full disk is elected only if no other one has the whole log. So it lets
+    /// slaves connect even if it fails to save the epoch.
     async fn begin_epoch(&self, epoch: u64) -> Result<(), String> {
         slave::wait_persisted(self.node).await?;
         let log = self.with_store(|store| {
@@ -138,12 +155,15 @@ impl AssignmentTask<'_> {
             Ok(is_synced.then(|| store.min_phy_offset()..end))
         });
         let log = log.await?.ok_or("the log cannot be synced")?;
+        let mut saved = Ok(());
         if self.failover.member().begin_epoch(epoch, log) {
-            self.failover.save().await?;
-            self.failover.member().lead(epoch, self.failover.now());
+            saved = self.failover.save().await;
+            if saved.is_ok() || !self.may_lead() && self.failover.is_log_id_saved().await {
+                self.failover.member().lead(epoch, self.failover.now());
+            }
         }
         self.failover.refresh();
-        Ok(())
+        saved
     }
 
     async fn serve(&self, epoch: u64) {

@@ -124,6 +124,10 @@ impl MemberFiles {
         self.saved == *content
     }
 
+    pub(super) fn saved_log_id(&self) -> Option<u64> {
+        self.saved.state.log_id
+    }
+
     /// Writes and syncs the files that have changed.
     pub(super) fn save(&mut self, content: &MemberFileContent) -> io::Result<()> {
         if content.id != self.saved.id {

@@ -163,6 +163,13 @@ impl Failover {
         blocking(move || Self::save_blocking(&files, &shared)).await?
     }
 
+    /// Whether this member would still report the same log id after a restart.
+    pub(super) async fn is_log_id_saved(&self) -> bool {
+        let files = Arc::clone(&self.files);
+        let saved = blocking(move || files.lock().saved_log_id()).await;
+        saved == Ok(self.member().stored().log_id)
+    }
+
     fn save_blocking(files: &Mutex<MemberFiles>, shared: &ElectionState) -> Result<(), String> {
         let mut files = files.lock();
         let content = MemberFileContent::of(&shared.member());
