@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use fastrand::Rng;
 use futures::future::{BoxFuture, join_all};
 use grpc::message::{EndTransactionRequest, Resource};
+use harness::send_request;
 use harness::simulation::{run_seeds, selected_seeds};
 use protocol::{RemotingCommand, request_code};
 use serde_json::json;
@@ -487,6 +489,119 @@ fn a_change_at_a_paused_master_reaches_all_members_or_none() {
         repeat(&mut history, master, Operation::Administer(kind));
         history.idle(fastrand::u64(9_000..20_000));
         history.apply(&Fault::Recover(master));
+        history.settle();
+    });
+}
+
+/// The other group lacks the topic of the second message, so the slave's progress ends before it.
+#[test]
+fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
+    run_seeds(selected_seeds(0..3), |seed| {
+        use Fault::{EmptyVolume, IdleMs, Kill, Pause, Recover};
+        let topology = Topology {
+            groups: 2,
+            replicas: 3,
+            slave_acts: true,
+            ..Topology::of([Mode::FixedAsync, Mode::FixedSync][seed as usize / 12 % 2])
+        };
+        let mut history = History::start(topology, seed);
+        let (master, slave) = (history.master(0), ServerId::Broker(0, 1));
+        // For some time after the start of its master, no slave acts.
+        history.idle(30_000);
+        let other_master = history.cluster.address(history.master(1));
+        let is_half = seed % 3 == 2;
+        let escape_topic = if is_half { TRANS_HALF_TOPIC } else { "shared" };
+
+        let clients = Arc::clone(&history.workload.clients);
+        let (target, other) = (target_of(&history, master), other_master.clone());
+        let (responses, end_before) = history.cluster.block_on(async move {
+            assert!(clients.create_topic(&target.address, "local", "").await);
+            for address in [&target.address, &other] {
+                assert!(clients.create_topic(address, "shared", "").await);
+            }
+            let due_ms = runtime::time::unix_ms() + 5_000;
+            let timer = format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}");
+            // A check would append a copy of the half message.
+            let half =
+                format!("{HALF_MESSAGE_PROPERTIES}CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}600\u{2}");
+            let kind = ["DELAY\u{1}2\u{2}", &timer, &half][seed as usize % 3];
+            let mut responses = Vec::new();
+            for (id, topic) in ["shared", "local", "shared"].into_iter().enumerate() {
+                let properties = format!("UNIQ_KEY\u{1}F{id:031X}\u{2}{kind}");
+                let send = send_request(topic, 0, 2, &properties, b"body")
+                    .with_ext("f", if is_half { "4" } else { "0" })
+                    .with_ext("g", runtime::time::unix_ms().to_string());
+                responses.push(clients.call(&target, send).await.unwrap());
+            }
+            let end = clients.admin.max_offset(&other, escape_topic, 0).await;
+            (responses, end.unwrap())
+        });
+        history.idle(500);
+        let faults = match seed / 3 % 4 {
+            // The other slave acts until this one is back.
+            0 => vec![Kill(slave), Kill(master), IdleMs(20_000), Recover(slave)],
+            1 => vec![Kill(master)],
+            2 => vec![Pause(master)],
+            _ => vec![EmptyVolume(master)],
+        };
+        for fault in faults.iter().chain(&[IdleMs(40_000), Recover(master)]) {
+            history.apply(fault);
+        }
+        history.settle();
+
+        let clients = Arc::clone(&history.workload.clients);
+        let target = target_of(&history, master);
+        history.cluster.block_on(async move {
+            for response in responses.iter().filter(|_| is_half) {
+                clients.end_transaction(&target, response, true).await;
+            }
+            sleep(Duration::from_secs(2)).await;
+            for (address, topic, expected) in [
+                (&other_master, escape_topic, end_before + 2),
+                (&target.address, "shared", 0),
+                (&target.address, "local", 1),
+            ] {
+                let end = clients.admin.max_offset(address, topic, 0).await;
+                assert_eq!(end.unwrap(), expected, "{topic} at {address}");
+            }
+        });
+    });
+}
+
+/// The slave has acted in a part of the log that the other members have replaced since.
+#[test]
+fn an_acting_slave_takes_no_progress_from_a_log_that_has_diverged() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        use Fault::*;
+        let topology = Topology {
+            groups: 2,
+            replicas: 3,
+            slave_acts: true,
+            ..Topology::of(Mode::FixedAsync)
+        };
+        let mut history = History::start(topology, seed);
+        let [master, slave, diverged] = [0, 1, 2].map(|ordinal| ServerId::Broker(0, ordinal));
+        let before_sends = [
+            vec![IdleMs(30_000), Kill(slave), TakeSnapshot(master)],
+            vec![
+                Kill(diverged),
+                RestoreSnapshot(master),
+                Recover(master),
+                Recover(slave),
+                IdleMs(35_000),
+            ],
+        ];
+        for faults in before_sends {
+            faults.iter().for_each(|fault| history.apply(fault));
+            let clients = Arc::clone(&history.workload.clients);
+            let target = target_of(&history, master);
+            let send = async move { clients.send_deferred(&target, "DELAY\u{1}2\u{2}").await };
+            history.cluster.block_on(send).unwrap();
+            for fault in [IdleMs(500), Kill(master), Recover(diverged), IdleMs(30_000)] {
+                history.apply(&fault);
+            }
+        }
+        history.apply(&Recover(master));
         history.settle();
     });
 }

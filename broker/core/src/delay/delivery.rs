@@ -4,13 +4,11 @@
 //! that acts for its master sends them to other masters of the cluster.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use protocol::message::{MessageRecordView, property, remove_property, set_property, tags_code};
-use runtime::sync::Mutex;
 use store::{ConsumeQueue, DiskReservePriority, MessageStore, PutError, PutMessage, TagsCode};
 
 use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
@@ -197,51 +195,8 @@ pub struct DueMessageDeliverer {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
-    already_sent: Mutex<AlreadyForwardedRecords>,
     /// End of the last segment whose deletion has waited for all messages of this delivery.
     awaited_segment_end: AtomicU64,
-}
-
-/// Positions in the log of messages that another master has stored, while others of their batch
-/// have to be sent again.
-#[derive(Debug, Default)]
-struct AlreadyForwardedRecords(HashSet<i64>);
-
-impl AlreadyForwardedRecords {
-    /// The messages of a batch that must be sent, by their positions.
-    fn unsent(&self, batch: &[i64]) -> Vec<usize> {
-        let is_open = |at: &usize| !self.0.contains(&batch[*at]);
-        (0..batch.len()).filter(is_open).collect()
-    }
-
-    /// Notes the outcomes of these messages of the batch. Returns the first reason why one of them
-    /// was not stored. If there is none, the batch is complete and forgotten.
-    fn record_outcomes(
-        &mut self,
-        batch: &[i64],
-        open: &[usize],
-        outcomes: Vec<Result<(), String>>,
-    ) -> Result<(), String> {
-        let mut result = Ok(());
-        // A message without an outcome counts as not stored.
-        let none = || Err("no master answered".to_owned());
-        let outcomes = outcomes.into_iter().chain(std::iter::repeat_with(none));
-        for (at, outcome) in open.iter().zip(outcomes) {
-            match outcome {
-                Ok(()) => {
-                    self.0.insert(batch[*at]);
-                }
-                Err(reason) if result.is_ok() => result = Err(reason),
-                Err(_) => {}
-            }
-        }
-        if result.is_ok() {
-            for position in batch {
-                self.0.remove(position);
-            }
-        }
-        result
-    }
 }
 
 impl DueMessageDeliverer {
@@ -256,7 +211,6 @@ impl DueMessageDeliverer {
             topics,
             stats,
             state_log,
-            already_sent: Mutex::default(),
             awaited_segment_end: AtomicU64::new(0),
         }
     }
@@ -361,16 +315,14 @@ impl DueMessageDeliverer {
         messages: &[DueMessage<'_>],
         others: &dyn EscapeBridge,
     ) -> Result<(), DueMessageDeliveryError> {
-        let batch: Vec<i64> = messages.iter().map(|m| m.record.physical_offset).collect();
-        let mut already_sent = self.already_sent.lock();
-        let open = already_sent.unsent(&batch);
-        if open.is_empty() {
-            return Ok(());
-        }
-        let outgoing: Vec<_> = open.iter().map(|at| messages[*at].outgoing()).collect();
-        let outcomes = others.send(&outgoing);
-        let noted = already_sent.record_outcomes(&batch, &open, outcomes);
-        noted.map_err(DueMessageDeliveryError::Later)
+        let position = |message: &DueMessage<'_>| message.record.physical_offset.unsigned_abs();
+        let batch = Vec::from_iter(messages.iter().map(position));
+        let sent = self.state_log.escaped().send_rest(&batch, |unsent| {
+            others.send(&Vec::from_iter(
+                unsent.iter().map(|at| messages[*at].outgoing()),
+            ))
+        });
+        sent.map_err(DueMessageDeliveryError::Later)
     }
 
     /// Appends the messages to this log. Returns the end of the last one, or 0 without any.
@@ -448,32 +400,5 @@ impl DueMessageDeliverer {
             self.stats.put(&topic, stored.len() as u64, bytes);
         }
         Ok(appended.end)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_another_master_has_stored_is_not_sent_again() {
-        let mut sent = AlreadyForwardedRecords::default();
-        let batch = [10, 20, 30, 40];
-        assert_eq!(sent.unsent(&batch), [0, 1, 2, 3]);
-        let refused = || Err("busy".to_owned());
-        let outcomes = vec![Ok(()), refused(), Ok(())];
-        let noted = sent.record_outcomes(&batch, &[0, 1, 2, 3], outcomes);
-        assert_eq!(noted, refused(), "the fourth has no outcome");
-        // A batch of another delay level comes in between.
-        assert_eq!(sent.unsent(&[50]), [0]);
-        assert_eq!(sent.record_outcomes(&[50], &[0], vec![Ok(())]), Ok(()));
-        // The next attempt may read more messages.
-        let batch = [10, 20, 30, 40, 60];
-        assert_eq!(sent.unsent(&batch), [1, 3, 4]);
-        assert_eq!(
-            sent.record_outcomes(&batch, &[1, 3, 4], vec![Ok(()); 3]),
-            Ok(())
-        );
-        assert!(sent.0.is_empty(), "a complete batch is forgotten");
     }
 }

@@ -9,6 +9,8 @@ pub struct HaClientStatus {
     pub master: Option<String>,
     /// Whether the connection is open.
     pub connected: bool,
+    /// Whether anything has arrived on it. The kernel of a frozen master still accepts connections.
+    pub has_heard_master: bool,
     /// Whether the master is one of our own brokers.
     pub native: bool,
     /// Why the connection is not open.
@@ -53,6 +55,7 @@ impl HaClientState {
     pub fn set_disconnected(&self, problem: String) {
         self.update(|ha_client| {
             ha_client.connected = false;
+            ha_client.has_heard_master = false;
             ha_client.breaks += 1;
             ha_client.per_second = 0;
             // The next connection compares the logs again. Until then a refused log stays refused.

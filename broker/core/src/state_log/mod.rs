@@ -12,6 +12,7 @@
 //! another program has written one of the JSON files, while a slave copies it from a master that
 //! does not log it, and while a slave acts for its master. The next snapshot ends this.
 
+mod escaped;
 mod interrupted;
 mod light_queues;
 mod metadata;
@@ -30,6 +31,7 @@ use std::time::Duration;
 use runtime::sync::{Mutex, RwLock};
 use store::{Clock, MessageStore};
 
+pub use self::escaped::EscapedPositions;
 use self::interrupted::DeliveryIntent;
 pub use self::metadata::LoggedMetadata;
 use self::record::StateRecordKind;
@@ -61,6 +63,7 @@ pub struct StateLog {
     /// Positions of waiting messages that a batch without an end has delivered, while they are in
     /// the log.
     delivered: RwLock<BTreeSet<u64>>,
+    escaped: EscapedPositions,
     /// See [`Self::read_position`].
     read_position: AtomicU64,
     /// A position in the last record with a deletion or a reset, or in a later snapshot.
@@ -150,6 +153,7 @@ impl StateLog {
             inner: Mutex::default(),
             deleted_topics: RwLock::default(),
             delivered: RwLock::default(),
+            escaped: EscapedPositions::default(),
             read_position: AtomicU64::new(0),
             barrier: AtomicU64::new(0),
             deleted_queues_below: AtomicU64::new(0),
@@ -230,6 +234,11 @@ impl StateLog {
         self.delivered.read().contains(&position.unsigned_abs())
     }
 
+    /// [`Self::begin_writing`] brings these into the log as [delivered](Self::is_delivered).
+    pub fn escaped(&self) -> &EscapedPositions {
+        &self.escaped
+    }
+
     /// On a slave: the offsets that were committed here have met all deletions and resets below
     /// this position. The slave names it when it hands them back. Does not block.
     pub fn read_position(&self) -> u64 {
@@ -281,6 +290,11 @@ impl StateLog {
             self.delivered.write().clear();
         } else if let Some(intent) = open_delivery {
             self.delivered.write().extend(intent.delivered(&self.store));
+            inner.needs_snapshot = true;
+        }
+        let escaped = self.escaped.take();
+        if !escaped.is_empty() {
+            self.delivered.write().extend(escaped);
             inner.needs_snapshot = true;
         }
         inner.progress.merge(&prepare());

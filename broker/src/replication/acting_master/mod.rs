@@ -6,8 +6,8 @@
 //! stays a copy of the master's.
 //!
 //! Its progress is in the same metadata that a slave copies from its master: offsets (43), delay
-//! offsets (45) and timers (60). A returning master first asks the slave to stop (906), then takes
-//! this metadata, and only then registers.
+//! offsets (45) and timers (60). HA_PEER_INFO lists what it has sent beyond these. A returning
+//! master first asks the slave to stop (906), then takes all of that, and only then registers.
 
 mod rule;
 mod sender;
@@ -98,7 +98,7 @@ impl ActingMaster {
             enabled: config.enable_slave_acting_master && config.enable_remote_escape,
             has_master: role.master.address.is_some()
                 || metadata_sync.is_master_reachable()
-                || ha_client.status().connected,
+                || ha_client.status().has_heard_master,
             master_returned: acting.master_returned(),
             patience: milliseconds(config.broker_not_active_timeout_millis),
         }

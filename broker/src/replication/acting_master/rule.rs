@@ -17,7 +17,7 @@ pub(super) struct ActingMasterInputs {
     pub(super) own_id: i64,
     /// `enableSlaveActingMaster` and `enableRemoteEscape`.
     pub(super) enabled: bool,
-    /// A name server names a master, or a master is connected.
+    /// A name server names a master, or a master has answered on an open connection.
     pub(super) has_master: bool,
     /// When a returning master asked this slave to stop.
     pub(super) master_returned: Option<Duration>,

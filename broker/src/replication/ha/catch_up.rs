@@ -341,7 +341,8 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
             Ok(Some(info)) => {
                 round.answered += 1;
                 round.native.push(address.clone());
-                if has_diverged(node, &address, &info).await {
+                if divergence::has_diverged(&node.broker.store, &node.client, &address, &info).await
+                {
                     round.diverged.push(address);
                     continue;
                 }
@@ -357,22 +358,6 @@ async fn poll_slaves(node: &HaContext) -> CatchUpPollResult {
         }
     }
     round
-}
-
-/// Whether both logs have records, and neither is known to continue the other.
-async fn has_diverged(node: &HaContext, address: &str, info: &HaPeerInfo) -> bool {
-    let store = &node.broker.store;
-    let other = RemoteCommitLog {
-        client: &node.client,
-        address,
-    };
-    info.segment_size == store.segment_size()
-        && !is_empty(store)
-        && !info.is_empty()
-        && matches!(
-            divergence::compare(store, &other, info).await,
-            Ok(CommitLogComparison::Until(_) | CommitLogComparison::Nothing)
-        )
 }
 
 /// Whether the log of a slave continues this one. An empty log is moved to where the slave's

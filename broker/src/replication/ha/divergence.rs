@@ -178,3 +178,19 @@ pub(super) async fn blocking<T: Send + 'static>(
         .await
         .map_err(|error| error.to_string())
 }
+
+/// Whether both logs have records, and neither is known to continue the other.
+pub(super) async fn has_diverged(
+    store: &Arc<MessageStore>,
+    client: &RemotingClient,
+    address: &str,
+    info: &HaPeerInfo,
+) -> bool {
+    info.segment_size == store.segment_size()
+        && store.written() != store.min_phy_offset()
+        && !info.is_empty()
+        && matches!(
+            compare(store, &RemoteCommitLog { client, address }, info).await,
+            Ok(CommitLogComparison::Until(_) | CommitLogComparison::Nothing)
+        )
+}

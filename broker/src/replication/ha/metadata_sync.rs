@@ -23,6 +23,7 @@ use broker_core::metadata::offset::{SlaveOffsetCommit, split_key};
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, check_attributes};
 use broker_core::metadata::users::UserTable;
 use broker_core::node::role::ReplicaRole;
+use futures::future::join_all;
 use protocol::body::{
     ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
     MessageRequestModeSerializeWrapper, SubscriptionGroupWrapper, TopicConfigSerializeWrapper,
@@ -34,7 +35,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::replication::ha::peer::{self, HaPeerInfo};
+use crate::replication::ha::divergence::has_diverged;
+use crate::replication::ha::peer::{self, EscapedMessages, HaPeerInfo};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
 /// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind
@@ -353,8 +355,9 @@ impl SlaveSynchronizer {
             self.poll_state(master, state_log_end, tables).await?;
         }
         let broker = &self.broker;
-        if !broker.acting.is_acting() {
-            broker.half_messages.forget_escaped();
+        // A master that is still starting has not logged them yet.
+        if !broker.acting.is_acting() && info.as_ref().is_none_or(|info| info.broker_id == 0) {
+            EscapedMessages::forget(broker);
         }
         let connection = self.client.connection(master).await;
         broker.metadata_sync.set_master_connection(connection.ok());
@@ -612,7 +615,7 @@ struct SlaveDeliveryProgress {
     timers: Option<PeerTimerProgress>,
 }
 
-/// Asks all of these slaves at the same time.
+/// Asks all of these slaves at the same time, and takes over their escaped messages.
 async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -623,8 +626,11 @@ async fn fetch_progress(
         let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
         runtime::task::spawn_in(&mut asked, async move {
             let both = async {
-                let offsets = offsets_of(&client, &slave).await;
                 let info = peer::fetch_peer_info(&client, &slave).await.ok().flatten();
+                if let Some(info) = &info {
+                    info.escaped.apply(&broker);
+                }
+                let offsets = offsets_of(&client, &slave).await;
                 if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
                     // It has not acted for the master, so it knows no more than the log.
                     return (offsets, Ok(None), None);
@@ -731,7 +737,18 @@ pub(crate) async fn merge_slave_progress(
     broker
         .state_log
         .detach(broker.state_log.end_offset(), || {});
-    for response in fetch_progress(broker, client, slaves).await {
+    // The progress in another log would skip messages of this one.
+    let with_same_log = slaves.iter().map(|slave| async move {
+        if let Some(info) = peer::fetch_peer_info(client, slave).await.ok()?
+            && (info.check_group(broker, slave).is_err()
+                || has_diverged(&broker.store, client, slave, &info).await)
+        {
+            return None;
+        }
+        Some(slave.clone())
+    });
+    let slaves = Vec::from_iter(join_all(with_same_log).await.into_iter().flatten());
+    for response in fetch_progress(broker, client, &slaves).await {
         if let Some(timers) = response.timers {
             broker.timers.apply_peer_progress(timers);
         }

@@ -3,6 +3,7 @@
 //!
 //! A stock broker answers REQUEST_CODE_NOT_SUPPORTED, and this is how we recognise it.
 
+use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::leadership::Leadership;
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
 use controller::epochs::EpochList;
 use protocol::{RemotingCommand, request_code, response_code};
@@ -66,6 +68,41 @@ pub(super) struct HaPeerInfo {
     pub(super) epochs: EpochList,
     /// Whether a name server lists it.
     is_registered: bool,
+    #[serde(skip_serializing_if = "EscapedMessages::is_empty")]
+    pub(super) escaped: EscapedMessages,
+}
+
+/// What an acting slave has sent to other masters, although its offsets may not include it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct EscapedMessages {
+    /// In the log, of delayed messages and timer messages.
+    positions: Vec<u64>,
+    half_offsets: Vec<Range<i64>>,
+}
+
+impl EscapedMessages {
+    fn is_empty(&self) -> bool {
+        self.positions.is_empty() && self.half_offsets.is_empty()
+    }
+
+    /// Clears the lists of this slave, because its master has them, or because its log is cut.
+    pub(super) fn forget(broker: &BrokerState) {
+        broker.state_log.escaped().take();
+        broker.half_messages.forget_escaped();
+    }
+
+    /// Makes this broker skip those in its log. Other messages may take the places of the rest.
+    pub(super) fn apply(&self, broker: &BrokerState) {
+        let positions = self.positions.iter().copied();
+        let known = positions.filter(|position| *position < broker.store.written());
+        broker.state_log.escaped().extend(known);
+        let own: HashSet<_> = broker.half_messages.escaped().into_iter().collect();
+        for range in self.half_offsets.iter().filter(|r| !own.contains(*r)) {
+            let end = range.end.min(broker.store.max_offset(TRANS_HALF_TOPIC, 0));
+            broker.half_messages.record_escaped(range.start..end);
+        }
+    }
 }
 
 impl HaPeerInfo {
@@ -104,6 +141,10 @@ impl HaPeerInfo {
             confirmed,
             epochs: epochs.unwrap_or_default(),
             is_registered: broker.node.registrar.state().registered() > 0,
+            escaped: EscapedMessages {
+                positions: broker.state_log.escaped().to_vec(),
+                half_offsets: broker.half_messages.escaped(),
+            },
         }
     }
 
@@ -193,8 +234,7 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
 }
 
 /// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its
-/// response its progress does not change any more. The response of one of our slaves lists the half
-/// messages that it has sent to other masters.
+/// response its progress does not change any more.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
@@ -202,14 +242,7 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
         .with_ext(MASTER_FLUSH_OFFSET, end)
         .with_ext(MASTER_ADDRESS, broker.node.address());
     let problem = match client.invoke(slave, request, END_ACTING_TIMEOUT).await {
-        Ok(response) if response.is_success() => {
-            let escaped: Vec<Range<i64>> =
-                serde_json::from_slice(&response.body).unwrap_or_default();
-            for range in escaped {
-                broker.half_messages.record_escaped(range);
-            }
-            return;
-        }
+        Ok(response) if response.is_success() => return,
         Ok(response) => response.remark.unwrap_or_default(),
         Err(error) => error.to_string(),
     };
@@ -247,10 +280,7 @@ pub(crate) fn exchange_ha_info(
                     known.ha_address = Some(master.to_owned());
                 }
             });
-            match &broker.half_messages.escaped()[..] {
-                [] => done,
-                escaped => done.json_body(&escaped),
-            }
+            done
         }
         (None, ReplicaRole::Master) => done
             .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())

@@ -422,6 +422,7 @@ async fn cut_log(node: &HaContext, at: u64) -> Result<(), String> {
         failover.distrust().await?;
     }
     let store = Arc::clone(&node.broker.store);
+    peer::EscapedMessages::forget(&node.broker);
     let (bytes, is_emptied) = (store.written() - at, at == store.min_phy_offset());
     if is_emptied && !node.broker.node.config().namesrv_addr.is_empty() {
         node.broker.metadata_sync.set_filling(true);
@@ -737,6 +738,7 @@ impl HaThroughputMeter {
             ha_client.per_second = per_second;
             if heard {
                 ha_client.last_read_ms = now_ms;
+                ha_client.has_heard_master = true;
             }
         });
     }

@@ -1,0 +1,77 @@
+//! The part of an acting slave's progress that its offsets cannot express.
+
+use std::collections::BTreeSet;
+
+use runtime::sync::Mutex;
+
+/// Log positions of due messages that another master has stored, while others of their batch still
+/// wait. Whichever member delivers next takes them over, and skips these messages.
+#[derive(Debug, Default)]
+pub struct EscapedPositions(Mutex<BTreeSet<u64>>);
+
+impl EscapedPositions {
+    /// All of them, in ascending order.
+    pub fn to_vec(&self) -> Vec<u64> {
+        self.0.lock().iter().copied().collect()
+    }
+
+    /// Adds positions, which must lie in this member's log.
+    pub fn extend(&self, positions: impl IntoIterator<Item = u64>) {
+        self.0.lock().extend(positions);
+    }
+
+    /// Removes and returns all of them.
+    pub fn take(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.0.lock())
+    }
+
+    /// Calls `send` with the indices of the messages of a batch that have not escaped yet, and
+    /// returns the first error among its outcomes. Without one, the batch is forgotten.
+    pub(crate) fn send_rest(
+        &self,
+        batch: &[u64],
+        send: impl FnOnce(&[usize]) -> Vec<Result<(), String>>,
+    ) -> Result<(), String> {
+        let is_unsent = |at: &usize| !self.0.lock().contains(&batch[*at]);
+        let unsent = Vec::from_iter((0..batch.len()).filter(is_unsent));
+        let missing = std::iter::repeat_with(|| Err("no master answered".to_owned()));
+        let outcomes = send(&unsent).into_iter().chain(missing);
+        let (mut escaped, mut result) = (self.0.lock(), Ok(()));
+        for (at, outcome) in unsent.into_iter().zip(outcomes) {
+            escaped.extend(outcome.is_ok().then_some(batch[at]));
+            result = result.and(outcome);
+        }
+        if result.is_ok() {
+            for position in batch {
+                escaped.remove(position);
+            }
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_another_master_has_stored_is_not_sent_again() {
+        let escaped = EscapedPositions::default();
+        let send = |batch: &[u64], expected: &[usize], outcomes| {
+            escaped.send_rest(batch, |unsent| {
+                assert_eq!(unsent, expected);
+                outcomes
+            })
+        };
+        let refused = || Err("busy".to_owned());
+        let outcomes = vec![Ok(()), refused(), Ok(())];
+        assert_eq!(send(&[10, 20, 30, 40], &[0, 1, 2, 3], outcomes), refused());
+        // A batch of another delay level comes in between.
+        assert_eq!(send(&[50], &[0], vec![Ok(())]), Ok(()));
+        assert_eq!(escaped.to_vec(), [10, 30], "the fourth has no outcome");
+        // The next attempt may read more messages.
+        let batch = [10, 20, 30, 40, 60];
+        assert_eq!(send(&batch, &[1, 3, 4], vec![Ok(()); 3]), Ok(()));
+        assert!(escaped.take().is_empty(), "a complete batch is forgotten");
+    }
+}
