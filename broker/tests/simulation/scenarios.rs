@@ -128,6 +128,21 @@ fn a_synchronous_master_acknowledges_only_what_a_slow_slave_has() {
 }
 
 #[test]
+fn a_synchronous_master_waits_for_its_slave_after_a_power_cut() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        let (mut history, master, slave) = start(Mode::FixedSync, seed);
+        history.run_episode(&Episode(vec![
+            Fault::SlowDisk(master, 2_500),
+            Fault::WaitMs(1_500),
+            Fault::Kill(slave),
+            Fault::PowerCut(master),
+            Fault::Recover(master),
+            Fault::WaitMs(8_000),
+        ]));
+    });
+}
+
+#[test]
 fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
     run_seeds(selected_seeds(0..5), |seed| {
         let (mut history, master, slave) = start(Mode::FixedSync, seed);
@@ -566,6 +581,38 @@ fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
                 assert_eq!(end.unwrap(), expected, "{topic} at {address}");
             }
         });
+    });
+}
+
+#[test]
+fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
+    run_seeds(selected_seeds(0..2), |seed| {
+        use Fault::*;
+        let topology = Topology {
+            groups: 2,
+            slave_acts: true,
+            authenticates: seed % 3 == 2,
+            ..Topology::of([Mode::FixedAsync, Mode::FixedSync][seed as usize / 4 % 2])
+        };
+        let mut history = History::start(topology, seed);
+        let (master, slave) = (history.master(0), ServerId::Broker(0, 1));
+        history.idle(30_000);
+        let delay = ["DELAY\u{1}2\u{2}", "TIMER_DELAY_SEC\u{1}5\u{2}"][seed as usize % 2];
+        repeat(&mut history, master, Operation::SendDeferred(delay));
+        let mut repairs = [RepairLinks, IdleMs(10_000), Recover(master)];
+        if seed % 4 >= 2 {
+            repairs.reverse();
+        }
+        let faults = [
+            Links(vec![slave], vec![history.master(1)], LinkFault::Reject),
+            IdleMs(500),
+            Kill(master),
+            IdleMs(20_000),
+        ];
+        for fault in faults.iter().chain(&repairs) {
+            history.apply(fault);
+        }
+        history.settle();
     });
 }
 
