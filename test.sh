@@ -109,7 +109,7 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   mkdir "$scripts"
   cargo test --workspace --locked --tests --config term.quiet=true \
     --config "target.'cfg(all())'.runner = ['$PWD/tests/defer.sh', '$scripts']" || return
-  printf 'RUSTDOC=%q cargo test --workspace --locked --doc\n' "$PWD/tests/rustdoc.sh" >"$scripts/rustdoc.sh"
+  echo "cargo test --workspace --locked --doc" >"$scripts/rustdoc.sh"
   # The programs named `it` wait for real processes most of the time, so the others run meanwhile.
   # In reverse order, the longest ones begin early.
   export -f run_program
