@@ -1,5 +1,6 @@
 //! Tests on simulated time (`docs/adr/0016-simulated-threads.md`).
 
+mod log;
 mod runner;
 mod server;
 

@@ -6,21 +6,18 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::{self, Command};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::{env, fmt, thread};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{env, thread};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::format::Writer;
 
+use super::log::{self, STEP_MS};
 use crate::environment::CHILD_SEED;
 
 const PASSED: &str = "the history has passed";
 /// Killed servers keep their files open.
 const MAX_OPEN_FILES: u64 = 10_240;
 
-/// The simulated time at the beginning of the current step.
-static STEP_MS: AtomicU64 = AtomicU64::new(0);
 /// Whether this process runs a history.
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
@@ -126,7 +123,7 @@ fn enter(history: fn(u64)) -> String {
     // A new thread has not drawn its hash keys yet.
     thread::spawn(move || {
         fastrand::seed(seed);
-        start_log();
+        log::init();
         history(seed);
         eprintln!("{PASSED}");
         process::exit(0);
@@ -137,19 +134,4 @@ fn enter(history: fn(u64)) -> String {
         let now = STEP_MS.load(Ordering::Relaxed);
         assert!(now > before, "a task spins, or blocks without `runtime`");
     }
-}
-
-fn start_log() {
-    let timer: fn(&mut Writer<'_>) -> fmt::Result =
-        |out| write!(out, "{:6}", STEP_MS.load(Ordering::Relaxed));
-    tracing_subscriber::fmt()
-        .with_env_filter(
-            EnvFilter::try_from_default_env()
-                .unwrap_or_else(|_| "info,turmoil=warn,turmoil::sim=info".into()),
-        )
-        .with_timer(timer)
-        .with_target(false)
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
 }
