@@ -19,7 +19,7 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const SEND_ATTEMPTS: usize = 3;
 const ROUTE_LIFETIME_MS: u64 = 30_000;
 /// Enough for a history to fill some files of the log, and so to need snapshots of the state.
-const MAX_PADDING: usize = 2_000;
+pub(crate) const MAX_PADDING: usize = 2_000;
 pub(crate) const POLL_MS: u64 = 1_000;
 pub(crate) const HALF_MESSAGE_PROPERTIES: &str = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}";
 pub(crate) const INVISIBLE_MS: u64 = 10_000;
@@ -141,9 +141,15 @@ impl Clients {
         }
     }
 
-    fn message(id: MessageId, (topic, queue_id): Queue, properties: &str) -> RemotingCommand {
+    fn message(
+        id: MessageId,
+        (topic, queue_id): Queue,
+        properties: &str,
+        padding: Option<usize>,
+    ) -> RemotingCommand {
+        let padding = padding.unwrap_or_else(|| fastrand::usize(..MAX_PADDING));
         let properties = format!("UNIQ_KEY\u{1}{id:032X}\u{2}{properties}");
-        let body = format!("{id} {}", "x".repeat(fastrand::usize(..MAX_PADDING)));
+        let body = format!("{id} {}", "x".repeat(padding));
         send_request(topic, queue_id, 2, &properties, body.as_bytes())
             .with_ext("g", runtime::time::unix_ms().to_string())
     }
@@ -154,6 +160,16 @@ impl Clients {
         &self,
         target: &Target,
         queue: Queue,
+    ) -> Option<SendOutcome> {
+        self.send_padded(target, queue, None).await
+    }
+
+    /// The same with this many bytes of padding in the body, or a random number of them.
+    pub(crate) async fn send_padded(
+        &self,
+        target: &Target,
+        queue: Queue,
+        padding: Option<usize>,
     ) -> Option<SendOutcome> {
         let producer = match queue.0 {
             TOPIC => &self.producer,
@@ -169,7 +185,7 @@ impl Clients {
             return None;
         };
         let id = (self.ledger.lock()).begin_send(Some(target.group), queue, Some(connection.id()));
-        let response = connection.invoke(Self::message(id, queue, ""), REQUEST_TIMEOUT);
+        let response = connection.invoke(Self::message(id, queue, "", padding), REQUEST_TIMEOUT);
         let outcome = self.outcome(id, &response.await);
         self.ledger
             .lock()
@@ -245,7 +261,8 @@ impl Clients {
         for address in masters.iter().cycle().take(SEND_ATTEMPTS) {
             let id = self.ledger.lock().begin_send(None, (TOPIC, 0), None);
             let left = REQUEST_TIMEOUT.saturating_sub(started.elapsed());
-            let response = (self.producer).invoke(address, Self::message(id, (TOPIC, 0), ""), left);
+            let response =
+                (self.producer).invoke(address, Self::message(id, (TOPIC, 0), "", None), left);
             let outcome = self.outcome(id, &response.await);
             let is_done = matches!(outcome, SendOutcome::Acknowledged(_));
             self.ledger.lock().end_send(id, address, outcome);
@@ -264,7 +281,7 @@ impl Clients {
         let group = Some(target.group).filter(|_| !self.topology.escapes());
         let id = (self.ledger.lock()).begin_send(group, (TOPIC, 0), None);
         let is_half = properties.starts_with("TRAN_MSG");
-        let message = Self::message(id, (TOPIC, 0), properties)
+        let message = Self::message(id, (TOPIC, 0), properties, None)
             .with_ext("f", if is_half { "4" } else { "0" });
         let response = (self.producer).invoke(&target.address, message, REQUEST_TIMEOUT);
         let response = response.await;

@@ -346,6 +346,11 @@ impl Cluster {
         fs::remove_dir_all(volume.root.with_added_extension("backups")).unwrap();
     }
 
+    /// Where the log of a broker ended when it last ran.
+    pub(crate) fn log_end(&self, id: ServerId) -> u64 {
+        self.servers[&id].log_ends.last().unwrap().1
+    }
+
     /// Where the last log file of a running broker begins.
     pub(crate) fn last_file(&self, id: ServerId) -> u64 {
         let store = &self.running(id).unwrap().broker.get().unwrap().state.store;

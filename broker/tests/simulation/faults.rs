@@ -33,6 +33,8 @@ pub(crate) enum Fault {
     SkewClock(ServerId, i64),
     /// On all links from the first servers to the second ones.
     Links(Vec<ServerId>, Vec<ServerId>, LinkFault),
+    /// Sends to this master, as soon as it serves, until its log ends exactly where that slave's does.
+    FillLogLike(ServerId, ServerId),
     /// Starts or resumes the server.
     Recover(ServerId),
     RepairLinks,
@@ -80,7 +82,9 @@ impl Episode {
             SwapAddresses(first, second) => vec![first, second],
             Links(ref from, ..) => from.clone(),
             Promote(_) | Recover(_) | RepairLinks | WaitMs(_) | IdleMs(_) | AwaitExits
-            | TakeSnapshot(_) | BackUp(_) | AwaitRoleChange | AwaitInSync(_) => Vec::new(),
+            | TakeSnapshot(_) | BackUp(_) | AwaitRoleChange | AwaitInSync(_) | FillLogLike(..) => {
+                Vec::new()
+            }
         });
         victims.collect()
     }

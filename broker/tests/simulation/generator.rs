@@ -194,6 +194,34 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
+    /// An asynchronous master loses the end of its log, and replaces it by records of the same
+    /// length. Meanwhile its slaves, which have just started, are cut off or paused.
+    pub(crate) fn replaced_end_of_log(&mut self, cuts_off: bool) -> Vec<Fault> {
+        let (master, slaves) = (self.master, self.slaves());
+        let mut faults = vec![Fault::SlowDisk(master, 2_500), Fault::WaitMs(1_500)];
+        let restarts = (slaves.iter()).flat_map(|id| [Fault::Kill(*id), Fault::Recover(*id)]);
+        if cuts_off {
+            // No name server tells them the master's address.
+            let fault = self.pick(&[LinkFault::Stall, LinkFault::Stall, LinkFault::Reject]);
+            faults.extend([Fault::Kill(master), Fault::IdleMs(100)]);
+            faults.push(self.isolate(slaves.clone(), fault));
+            faults.extend(restarts);
+        } else {
+            // They may have compared the logs, and not have connected yet.
+            faults.extend(restarts);
+            faults.push(Fault::IdleMs(self.rng.u64(50..90)));
+            faults.extend(slaves.iter().copied().map(Fault::Pause));
+            faults.push(Fault::IdleMs(50));
+        }
+        faults.extend([
+            Fault::PowerCut(master),
+            Fault::Recover(master),
+            Fault::FillLogLike(master, slaves[0]),
+            Fault::IdleMs(self.rng.u64(..8_000)),
+        ]);
+        faults
+    }
+
     fn planned_change(&mut self) -> Fault {
         if self.topology.mode.elects_master() && self.rng.bool() {
             Fault::Promote(self.slave())
@@ -229,7 +257,7 @@ impl EpisodeGenerator<'_> {
     }
 
     fn destroy(&mut self, server: ServerId) -> Fault {
-        let may_move = server.group().is_some() && self.topology.mode != Mode::DLedger;
+        let may_move = server.group().is_some() && self.topology.allows_new_addresses();
         match self.rng.u8(..3) {
             0 => Fault::PowerCut(server),
             1 if may_move => Fault::ReplaceMachine(server),
@@ -409,7 +437,7 @@ impl EpisodeGenerator<'_> {
                 let late = Fault::Links(vec![successor], to, LinkFault::Stall);
                 vec![late, Fault::WaitMs(200), Fault::Promote(successor)]
             }
-            10 | 11 if topology.groups == 2 && topology.mode != Mode::DLedger => {
+            10 | 11 if topology.groups == 2 && topology.allows_new_addresses() => {
                 let other = self.pick(&topology.members(1 - self.master.group().unwrap()));
                 let mut faults = Vec::from_iter(self.members().into_iter().map(Fault::Kill));
                 faults.push(Fault::SwapAddresses(self.master, other));
@@ -488,6 +516,9 @@ impl EpisodeGenerator<'_> {
             41 if topology.mode.has_controller() => self.interrupted_refill(),
             42 if topology.mode.has_controller() => self.interrupted_join(),
             43 if topology.mode.elects_master() => self.isolation(),
+            draw @ 43..=45 if topology.mode == Mode::FixedAsync => {
+                self.replaced_end_of_log(draw > 43)
+            }
             29 => {
                 let fault = self.pick(&[LinkFault::Stall, LinkFault::Reject]);
                 vec![

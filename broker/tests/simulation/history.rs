@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::applications::Application;
 use crate::audit::{audit, settled_master};
-use crate::client::{Clients, Target, consumer_group};
+use crate::client::{Clients, MAX_PADDING, Target, consumer_group};
 use crate::cluster::{Cluster, SYNC_LATENCY_MS, TICK_MS};
 use crate::faults::{Episode, Fault};
 use crate::generator::EpisodeGenerator;
@@ -237,6 +237,47 @@ impl History {
             );
             self.load(TICK_MS);
         }
+    }
+
+    /// Falls short if less than two records are missing, or if the master writes records of its own.
+    fn fill_log_like(&mut self, master: ServerId, slave: ServerId) {
+        let group = master.group().unwrap();
+        self.finish_operations();
+        let deadline_ms = self.cluster.now_ms() + SETTLE_LIMIT_MS;
+        while self.cluster.master(group).is_none() {
+            assert!(
+                self.cluster.now_ms() < deadline_ms,
+                "{master:?} does not serve"
+            );
+            self.step();
+        }
+        let (end, mut padding) = (self.cluster.log_end(slave), 0);
+        while let start = self.cluster.log_end(master)
+            && start < end
+        {
+            let clients = Arc::clone(&self.workload.clients);
+            let address = self.cluster.address(master);
+            let outcome = self.cluster.block_on(async move {
+                let target = Target { group, address };
+                (clients.send_padded(&target, (TOPIC, 1), Some(padding))).await
+            });
+            if !matches!(outcome, Some(SendOutcome::Acknowledged(_))) {
+                return;
+            }
+            let reached = self.cluster.log_end(master);
+            let overhead = (reached - start) as usize - padding;
+            let missing = (end.saturating_sub(reached) as usize).saturating_sub(overhead);
+            padding = if missing < MAX_PADDING {
+                missing
+            } else {
+                MAX_PADDING / 2
+            };
+        }
+        tracing::info!(
+            slave = end,
+            master = self.cluster.log_end(master),
+            "ends of the logs"
+        );
     }
 
     pub(crate) fn settle(&mut self) {
@@ -702,6 +743,7 @@ impl History {
             }
             Fault::AwaitInSync(id) => return self.await_in_sync(id),
             Fault::AwaitExits => self.await_exits(),
+            Fault::FillLogLike(master, slave) => self.fill_log_like(master, slave),
             Fault::TakeSnapshot(id) => cluster.server(id).volume.take_snapshot(),
             Fault::RestoreSnapshot(id) => {
                 cluster.kill(id);

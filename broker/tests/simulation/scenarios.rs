@@ -128,6 +128,24 @@ fn a_synchronous_master_acknowledges_only_what_a_slow_slave_has() {
 }
 
 #[test]
+fn a_slave_that_is_cut_off_keeps_no_record_that_its_master_has_replaced() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        repeat_episode(seed, &[Mode::FixedAsync], |generator| {
+            generator.replaced_end_of_log(true)
+        });
+    });
+}
+
+#[test]
+fn a_paused_slave_keeps_no_record_that_its_master_has_replaced() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        repeat_episode(seed, &[Mode::FixedAsync], |generator| {
+            generator.replaced_end_of_log(false)
+        });
+    });
+}
+
+#[test]
 fn a_synchronous_master_waits_for_its_slave_after_a_power_cut() {
     run_seeds(selected_seeds(0..2), |seed| {
         let (mut history, master, slave) = start(Mode::FixedSync, seed);

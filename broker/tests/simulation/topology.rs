@@ -106,6 +106,8 @@ pub(crate) struct Topology {
     pub(crate) cleans_forcibly: bool,
     /// `enableSlaveActingMaster`.
     pub(crate) slave_acts: bool,
+    /// Slaves with a fixed role have `haMasterAddress`, as the operator sets it.
+    pub(crate) has_ha_master_address: bool,
     pub(crate) authenticates: bool,
     /// During each episode, retention deletes the log files of the earlier ones.
     pub(crate) expires_files: bool,
@@ -130,6 +132,7 @@ impl Topology {
             slave_acks_after_flush: false,
             cleans_forcibly: true,
             slave_acts: false,
+            has_ha_master_address: false,
             authenticates: false,
             expires_files: false,
             lacks_spare_files: false,
@@ -164,6 +167,7 @@ impl Topology {
             slave_acks_after_flush: mode == Mode::FailoverRequired && rng.bool(),
             cleans_forcibly: false,
             slave_acts,
+            has_ha_master_address: mode.has_fixed_slaves() && seed % 24 < 12,
             authenticates: rng.u8(..4) == 0,
             expires_files: seed % 5 == 4,
             lacks_spare_files: seed % 7 < 4,
@@ -173,6 +177,11 @@ impl Topology {
     /// `enableRemoteEscape`: an acting slave sends due messages to the other group.
     pub(crate) fn escapes(self) -> bool {
         self.slave_acts && self.groups > 1
+    }
+
+    /// Whether a broker may get another address, which it cannot if others are configured with it.
+    pub(crate) fn allows_new_addresses(self) -> bool {
+        self.mode != Mode::DLedger && !self.has_ha_master_address
     }
 
     /// Whether a group takes sends without any one of its members.
@@ -290,6 +299,11 @@ impl Topology {
                 "enableDLegerCommitLog=true dLegerGroup={} dLegerSelfId=n{ordinal} dLegerPeers={}",
                 group_name(group),
                 raft_peers(&self.members(group), RAFT_PORT),
+            ),
+            _ if ordinal > 0 && self.has_ha_master_address => format!(
+                "brokerRole=SLAVE brokerId={ordinal} haMasterAddress={}:{}",
+                ServerId::Broker(group, 0).first_ip(),
+                BROKER_PORT + 1,
             ),
             _ if ordinal > 0 => format!("brokerRole=SLAVE brokerId={ordinal}"),
             Mode::FixedSync => "brokerRole=SYNC_MASTER".to_owned(),
