@@ -37,6 +37,11 @@ pub(crate) enum PeerRequestError {
 }
 
 impl PeerRequestError {
+    /// Whether nothing listens at the address.
+    pub(super) fn is_connection_refused(&self) -> bool {
+        matches!(self, Self::Invoke(InvokeError::Connect(_, cause)) if cause.kind() == io::ErrorKind::ConnectionRefused)
+    }
+
     pub(super) fn refused(address: &str, request_code: i32, response: RemotingCommand) -> Self {
         Self::Refused {
             address: address.to_owned(),
@@ -71,6 +76,8 @@ pub(crate) enum ReplicationError {
     MasterRefused(InvokeError),
     #[error(transparent)]
     GroupMismatch(#[from] BrokerGroupMismatch),
+    #[error("no name server knows the address of the master")]
+    MainAddressUnknown,
     #[error("{address} does not serve as master yet")]
     MasterUndecided { address: String },
     #[error("{address} is a slave itself")]

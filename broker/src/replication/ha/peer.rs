@@ -256,7 +256,7 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
         .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())
         .with_ext(MASTER_FLUSH_OFFSET, end)
-        .with_ext(MASTER_ADDRESS, broker.node.address());
+        .with_ext(MASTER_ADDRESS, broker.node.address_for_brokers());
     if let Err(problem) = call(client, slave, request, END_ACTING_TIMEOUT).await {
         tracing::warn!(
             slave,
@@ -288,6 +288,9 @@ pub(crate) fn exchange_ha_info(
             }
             // A stock master registers only when this slave copies its log. Its main address comes
             // from the name servers later, because the metadata of a master that returns is old.
+            let port = (request.ext(MASTER_ADDRESS))
+                .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+            (broker.ha_client).update(|ha_client| ha_client.master_listen_port = port);
             Leadership::of(broker).update_master(|known| {
                 if known.address.is_none() {
                     known.ha_address = Some(master.to_owned());

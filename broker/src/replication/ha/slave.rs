@@ -28,9 +28,6 @@ use super::{HaContext, TICK};
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// If only the replication address is known, the slave waits this long for the main address.
-/// Without it, the slave cannot find out whether the master is one of ours.
-const MAIN_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval in which a slave asks for the end of its master's log, to know how far it is behind.
 const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the read buffer.
@@ -80,25 +77,19 @@ impl MasterEndpoints {
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let mut role = broker.node.role.subscribe();
-    let (mut retry, mut waited) = (FIRST_RETRY, false);
+    let mut retry = FIRST_RETRY;
     let mut log_throttle = LogThrottle::default();
     loop {
         let target = MasterEndpoints::of(node, &role.borrow_and_update());
         let Some(target) = target else {
             broker
                 .ha_client
-                .set_disconnected("no name server knows the address of the master".to_owned());
+                .set_disconnected(ReplicationError::MainAddressUnknown.to_string());
             if role.changed().await.is_err() {
                 return;
             }
             continue;
         };
-        let asks = !broker.node.config().namesrv_addr.is_empty();
-        if target.address.is_none() && asks && !waited {
-            waited = true;
-            let _ = timeout(MAIN_ADDRESS_TIMEOUT, role.changed()).await;
-            continue;
-        }
         let had = broker.store.appended_offset();
         let begun = Instant::now();
         let ended = {
@@ -141,7 +132,6 @@ pub(super) async fn run(node: &HaContext) {
             retry = FIRST_RETRY;
             log_throttle = LogThrottle::default();
         }
-        waited = false;
         let _ = timeout(retry, role.changed()).await;
         retry = (retry * 2).min(LAST_RETRY);
     }
@@ -149,71 +139,96 @@ pub(super) async fn run(node: &HaContext) {
 
 /// One connection, from the comparison of the logs to its end.
 async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), ReplicationError> {
-    let store = &node.broker.store;
     wait_persisted(node).await?;
-    let mut address = target.ha_address.clone();
-    let mut native = false;
+    let (client, broker) = (&node.client, &node.broker);
     let main = match &target.address {
-        Some(reported) => Some(peer::main_address(&node.client, &node.broker, reported).await),
-        None => guess_main(node, target).await,
+        Some(reported) => peer::main_address(client, broker, reported).await,
+        None => guess_main_address(node, target).ok_or(ReplicationError::MainAddressUnknown)?,
     };
-    if let Some(main) = &main {
-        match peer::fetch_master_info(&node.client, &node.broker, main).await? {
-            Some(info) => {
-                native = true;
-                if info.is_undecided() {
-                    return Err(ReplicationError::MasterUndecided {
-                        address: main.clone(),
-                    });
-                }
-                // The address is outdated. This slave must not cut its log back to that of another
-                // slave.
-                if info.is_slave() {
-                    return Err(ReplicationError::MasterIsSlave {
-                        address: main.clone(),
-                    });
-                }
-                check_identity(node, main, &info)?;
-                align(node, main, &info).await?;
-                // This also applies if the end is lower than before: the master lost the end of its
-                // log, or it is another broker.
-                node.broker
-                    .ha_client
-                    .update(|ha_client| ha_client.master_max_offset = Some(info.written_offset));
-                address.get_or_insert(info.ha_address);
-            }
-            None => {
-                let size = peer::fetch_upstream_segment_size(&node.client, main).await?;
-                if let Some(size) = size {
-                    check_segment_size(store, main, size)?;
-                }
-                if let Some(from) = store.first_missing()
-                    && let Some((min, end)) = peer::fetch_upstream_range(&node.client, main).await?
-                    && (min..end).contains(&from)
-                {
-                    truncate_log(node, from).await?;
-                }
-            }
+    let (main, info) = match peer::fetch_master_info(client, broker, &main).await {
+        Ok(info) => (Some(main), info),
+        // The master may have another main port, and only a name server could say which.
+        Err(error)
+            if error.is_connection_refused()
+                && target.address.is_none()
+                && broker.node.config().namesrv_addr.is_empty() =>
+        {
+            (None, None)
         }
-    }
-    node.broker
-        .ha_client
-        .update(|ha_client| ha_client.is_master_log_refused = Some(false));
-    let address = address.ok_or(ReplicationError::HaAddressUnknown)?;
-    let start = match (native, store.appended_offset()) {
-        (true, end) => HaStreamStart::Exactly(end),
-        (false, 0) => match &main {
-            Some(main) => oldest_upstream_position(node, main).await?,
-            None => HaStreamStart::LastFile,
-        },
-        (false, end) => HaStreamStart::At(end),
+        Err(error) => return Err(error.into()),
     };
-    let mut stream = connect(node, &address, native).await?;
-    record_connection(node, &address, native);
-    let watch = watch_end(node, main.as_deref(), native);
+    let native = main.as_deref().zip(info.as_ref());
+    let mut start = match (native, &main) {
+        (Some((main, info)), _) => align_with_master(node, main, info).await?,
+        (None, Some(main)) => align_with_upstream(node, main).await?,
+        (None, None) => match broker.store.appended_offset() {
+            0 => HaStreamStart::LastFile,
+            end => HaStreamStart::At(end),
+        },
+    };
+    (broker.ha_client).update(|ha_client| ha_client.is_master_log_refused = Some(false));
+    let address = (target.ha_address.as_ref())
+        .or(info.as_ref().map(|info| &info.ha_address))
+        .ok_or(ReplicationError::HaAddressUnknown)?;
+    let mut stream = connect(node, address, native.is_some()).await?;
+    if let Some((main, _)) = native {
+        // The master may have restarted with another log since the comparison. From now on, that
+        // would end the connection.
+        let info = peer::fetch_master_info(client, broker, main).await?;
+        let info = info.ok_or(ReplicationError::LogChanged)?;
+        start = align_with_master(node, main, &info).await?;
+    }
+    record_connection(node, address, native.is_some());
+    let watch = watch_end(node, main.as_deref(), native.is_some());
     tokio::select! {
         ended = copy(node, &mut stream, start, None) => ended,
         () = watch => Ok(()),
+    }
+}
+
+/// Checks that one of our brokers is the master of this group, and makes this log a beginning of
+/// its log.
+async fn align_with_master(
+    node: &HaContext,
+    main: &str,
+    info: &HaPeerInfo,
+) -> Result<HaStreamStart, ReplicationError> {
+    let address = main.to_owned();
+    if info.is_undecided() {
+        return Err(ReplicationError::MasterUndecided { address });
+    }
+    // The address is outdated. This slave must not cut its log back to that of another slave.
+    if info.is_slave() {
+        return Err(ReplicationError::MasterIsSlave { address });
+    }
+    check_identity(node, main, info)?;
+    align(node, main, info).await?;
+    // This also applies if the end is lower than before: the master lost the end of its log, or it
+    // is another broker.
+    node.broker
+        .ha_client
+        .update(|ha_client| ha_client.master_max_offset = Some(info.written_offset));
+    Ok(HaStreamStart::Exactly(node.broker.store.appended_offset()))
+}
+
+/// Prepares this log for the stream of a stock master, whose log cannot be compared.
+async fn align_with_upstream(
+    node: &HaContext,
+    main: &str,
+) -> Result<HaStreamStart, ReplicationError> {
+    let store = &node.broker.store;
+    if let Some(size) = peer::fetch_upstream_segment_size(&node.client, main).await? {
+        check_segment_size(store, main, size)?;
+    }
+    if let Some(from) = store.first_missing()
+        && let Some((min, end)) = peer::fetch_upstream_range(&node.client, main).await?
+        && (min..end).contains(&from)
+    {
+        truncate_log(node, from).await?;
+    }
+    match store.appended_offset() {
+        0 => oldest_upstream_position(node, main).await,
+        end => Ok(HaStreamStart::At(end)),
     }
 }
 
@@ -253,14 +268,13 @@ async fn oldest_upstream_position(
     }
 }
 
-/// Without a name server only the replication address is known. By default its port is one above
-/// the main port, so the slave tries that address.
-async fn guess_main(node: &HaContext, target: &MasterEndpoints) -> Option<String> {
-    let (host, port) = target.ha_address.as_ref()?.rsplit_once(':')?;
-    let main = format!("{host}:{}", port.parse::<u16>().ok()?.checked_sub(1)?);
-    let info = peer::fetch_master_info(&node.client, &node.broker, &main).await;
-    let info = info.ok()??;
-    check_identity(node, &main, &info).ok().map(|()| main)
+/// The master's main address while no name server knows it. Unless the master has announced its
+/// port, that is taken to be the default: one below the replication port.
+fn guess_main_address(node: &HaContext, target: &MasterEndpoints) -> Option<String> {
+    let (host, ha_port) = target.ha_address.as_ref()?.rsplit_once(':')?;
+    let announced = node.broker.ha_client.status().master_listen_port;
+    let port = announced.or_else(|| ha_port.parse::<u16>().ok()?.checked_sub(1))?;
+    Some(format!("{host}:{port}"))
 }
 
 pub(super) fn check_segment_size(

@@ -474,16 +474,13 @@ impl RemotingService for BusyMaster {
     }
 }
 
-/// Without a response the slave must not begin with the last file, because it would never get the
-/// others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
-    let main = TcpListener::bind("127.0.0.1:0").await.unwrap();
+/// Tells a slave where a stock master is, whose ports are not adjacent, and expects it to ask for
+/// the oldest message. Without a response it must not begin with the last file, because it would
+/// never get the others.
+async fn expect_copy_from_busy_stock_master(introduce: impl AsyncFnOnce(&Broker, String, String)) {
     let replication = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let master = MasterAddress {
-        address: Some(main.local_addr().unwrap().to_string()),
-        ha_address: Some(replication.local_addr().unwrap().to_string()),
-    };
+    let main = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let [address, ha_address] = [&main, &replication].map(|l| l.local_addr().unwrap().to_string());
     let (busy, stop) = (Arc::new(BusyMaster::default()), CancellationToken::new());
     let serving = server::serve(
         main.into(),
@@ -494,7 +491,7 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     let serving = tokio::spawn(serving);
     let dir = tempfile::tempdir().unwrap();
     let slave = start_broker(slave(dir.path(), 1)).await;
-    Leadership::of(&slave.state).update_master(|known| *known = master);
+    introduce(&slave, address, ha_address).await;
     let (mut stream, _) = replication.accept().await.unwrap();
     // Position 0 would mean "the last file".
     assert_eq!(report(&mut stream).await, 1);
@@ -503,4 +500,29 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     slave.shutdown().await;
     stop.cancel();
     serving.await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
+    expect_copy_from_busy_stock_master(async |slave, address, ha_address| {
+        Leadership::of(&slave.state).update_master(|known| {
+            *known = MasterAddress {
+                address: Some(address),
+                ha_address: Some(ha_address),
+            };
+        });
+    })
+    .await;
+}
+
+/// Such a master registers only after its slave has connected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slave_finds_a_returning_stock_master_at_the_port_that_it_announces() {
+    expect_copy_from_busy_stock_master(async |slave, address, ha_address| {
+        let announcement = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
+            .with_ext("masterAddress", address)
+            .with_ext("masterHaAddress", ha_address);
+        assert!(TestClient::of(slave).call(announcement).await.is_success());
+    })
+    .await;
 }
