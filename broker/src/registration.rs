@@ -733,7 +733,7 @@ impl NamesrvRegistrationWorker {
         if self.missing_master.should_log(lacks_master, now) {
             let name = broker.node.name();
             tracing::warn!(
-                "the name servers know no master for this slave: no broker with brokerName={name} and brokerId=0 is registered. Until there is one, this slave copies nothing. Check that both have the same brokerName and the same name servers"
+                "the name servers know no master for this slave: no broker with brokerName={name} and brokerId=0 is registered. Until there is one, this slave copies no topics or groups. Check that both have the same brokerName and the same name servers"
             );
         }
     }

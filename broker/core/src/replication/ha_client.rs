@@ -7,8 +7,9 @@ use runtime::sync::Mutex;
 pub struct HaClientStatus {
     /// The master's replication address, if it is connected.
     pub master_ha_address: Option<String>,
-    /// The main port that a returning master has announced (EXCHANGE_BROKER_HA_INFO).
-    pub master_listen_port: Option<u16>,
+    /// The main address that a returning master has sent (EXCHANGE_BROKER_HA_INFO), until a name
+    /// server knows it.
+    pub announced_master_address: Option<String>,
     /// Whether the connection is open.
     pub connected: bool,
     /// Whether anything has arrived on it. The kernel of a frozen master still accepts connections.

@@ -76,6 +76,17 @@ pub(crate) enum ReplicationError {
     MasterRefused(InvokeError),
     #[error(transparent)]
     GroupMismatch(#[from] BrokerGroupMismatch),
+    #[error("{address} is {broker_name}, not the master of this slave's group")]
+    UpstreamGroupMismatch {
+        address: String,
+        broker_name: String,
+    },
+    #[error(
+        "haMasterAddress={configured} leads to another broker than the master: set it to {master}, or remove it"
+    )]
+    HaMasterAddressOutdated { configured: String, master: String },
+    #[error("another broker has taken the master's address")]
+    MasterReplaced,
     #[error("no name server knows the address of the master")]
     MainAddressUnknown,
     #[error("{address} does not serve as master yet")]

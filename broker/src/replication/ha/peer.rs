@@ -256,7 +256,7 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
         .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())
         .with_ext(MASTER_FLUSH_OFFSET, end)
-        .with_ext(MASTER_ADDRESS, broker.node.address_for_brokers());
+        .with_ext(MASTER_ADDRESS, broker.node.address());
     if let Err(problem) = call(client, slave, request, END_ACTING_TIMEOUT).await {
         tracing::warn!(
             slave,
@@ -288,9 +288,12 @@ pub(crate) fn exchange_ha_info(
             }
             // A stock master registers only when this slave copies its log. Its main address comes
             // from the name servers later, because the metadata of a master that returns is old.
-            let port = (request.ext(MASTER_ADDRESS))
-                .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-            (broker.ha_client).update(|ha_client| ha_client.master_listen_port = port);
+            let announced = request
+                .ext(MASTER_ADDRESS)
+                .filter(|address| !address.is_empty());
+            (broker.ha_client).update(|ha_client| {
+                ha_client.announced_master_address = announced.map(str::to_owned)
+            });
             Leadership::of(broker).update_master(|known| {
                 if known.address.is_none() {
                     known.ha_address = Some(master.to_owned());
@@ -538,7 +541,7 @@ pub(crate) async fn main_address(
 }
 
 /// The port of one address with the host of another.
-fn at_host_of(host: &str, port: &str) -> Option<String> {
+pub(super) fn at_host_of(host: &str, port: &str) -> Option<String> {
     let ((host, _), (_, port)) = (host.rsplit_once(':')?, port.rsplit_once(':')?);
     Some(format!("{host}:{port}"))
 }
@@ -575,7 +578,7 @@ pub(super) async fn fetch_upstream_segment_size(
 }
 
 /// One key of a stock broker's configuration (request 26), if it reports it.
-async fn fetch_upstream_config(
+pub(super) async fn fetch_upstream_config(
     client: &RemotingClient,
     address: &str,
     key: &str,

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::discriminant;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,53 +138,119 @@ pub(super) async fn run(node: &HaContext) {
     }
 }
 
+/// What answers at the master's main address.
+enum MasterKind {
+    RocketCluster(Box<HaPeerInfo>),
+    Apache,
+    /// Nothing listens at the default port, and there is no name server to tell another one.
+    Unknown,
+}
+
 /// One connection, from the comparison of the logs to its end.
 async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), ReplicationError> {
     wait_persisted(node).await?;
-    let (client, broker) = (&node.client, &node.broker);
-    let main = match &target.address {
-        Some(reported) => peer::main_address(client, broker, reported).await,
-        None => guess_main_address(node, target).ok_or(ReplicationError::MainAddressUnknown)?,
+    let main = find_main_address(node, target).await?;
+    let (master, _) = prepare_stream(node, target, &main).await?;
+    let info = match &master {
+        MasterKind::RocketCluster(info) => Some(info),
+        MasterKind::Apache | MasterKind::Unknown => None,
     };
-    let (main, info) = match peer::fetch_master_info(client, broker, &main).await {
-        Ok(info) => (Some(main), info),
-        // The master may have another main port, and only a name server could say which.
+    let address = (target.ha_address.as_ref())
+        .or(info.map(|info| &info.ha_address))
+        .ok_or(ReplicationError::HaAddressUnknown)?;
+    let native = info.is_some();
+    let mut stream = connect(node, address, native).await?;
+    // The master may have restarted with another log since the comparison. From now on, that would
+    // end the connection.
+    let (current, start) = prepare_stream(node, target, &main).await?;
+    if discriminant(&current) != discriminant(&master) {
+        return Err(ReplicationError::MasterReplaced);
+    }
+    record_connection(node, address, native);
+    let main = (!matches!(master, MasterKind::Unknown)).then_some(main.as_str());
+    tokio::select! {
+        ended = copy(node, &mut stream, start, None) => ended,
+        () = watch_end(node, main, native) => Ok(()),
+    }
+}
+
+/// The master's main address as a name server or the master has told it, or else the default.
+async fn find_main_address(
+    node: &HaContext,
+    target: &MasterEndpoints,
+) -> Result<String, ReplicationError> {
+    let ha_client = &node.broker.ha_client;
+    if target.address.is_some() {
+        ha_client.update(|ha_client| ha_client.announced_master_address = None);
+    }
+    let announced = ha_client.status().announced_master_address;
+    match target.address.as_ref().or(announced.as_ref()) {
+        Some(reported) => Ok(peer::main_address(&node.client, &node.broker, reported).await),
+        None => (target.ha_address.as_deref())
+            .and_then(default_main_address)
+            .ok_or(ReplicationError::MainAddressUnknown),
+    }
+}
+
+/// By default, a broker's main port is one below its replication port.
+fn default_main_address(ha_address: &str) -> Option<String> {
+    let (host, port) = ha_address.rsplit_once(':')?;
+    Some(format!(
+        "{host}:{}",
+        port.parse::<u16>().ok()?.checked_sub(1)?
+    ))
+}
+
+/// Finds out what kind of master this is, and prepares this log for its stream.
+async fn prepare_stream(
+    node: &HaContext,
+    target: &MasterEndpoints,
+    main: &str,
+) -> Result<(MasterKind, HaStreamStart), ReplicationError> {
+    let broker = &node.broker;
+    let prepared = match peer::fetch_master_info(&node.client, broker, main).await {
+        Ok(Some(info)) => {
+            check_ha_master_address(node, main, &info).await?;
+            let start = align_with_master(node, main, &info).await?;
+            (MasterKind::RocketCluster(Box::new(info)), start)
+        }
+        Ok(None) => (MasterKind::Apache, align_with_upstream(node, main).await?),
         Err(error)
             if error.is_connection_refused()
                 && target.address.is_none()
                 && broker.node.config().namesrv_addr.is_empty() =>
         {
-            (None, None)
+            let start = match broker.store.appended_offset() {
+                0 => HaStreamStart::LastFile,
+                end => HaStreamStart::At(end),
+            };
+            (MasterKind::Unknown, start)
         }
         Err(error) => return Err(error.into()),
     };
-    let native = main.as_deref().zip(info.as_ref());
-    let mut start = match (native, &main) {
-        (Some((main, info)), _) => align_with_master(node, main, info).await?,
-        (None, Some(main)) => align_with_upstream(node, main).await?,
-        (None, None) => match broker.store.appended_offset() {
-            0 => HaStreamStart::LastFile,
-            end => HaStreamStart::At(end),
-        },
-    };
     (broker.ha_client).update(|ha_client| ha_client.is_master_log_refused = Some(false));
-    let address = (target.ha_address.as_ref())
-        .or(info.as_ref().map(|info| &info.ha_address))
-        .ok_or(ReplicationError::HaAddressUnknown)?;
-    let mut stream = connect(node, address, native.is_some()).await?;
-    if let Some((main, _)) = native {
-        // The master may have restarted with another log since the comparison. From now on, that
-        // would end the connection.
-        let info = peer::fetch_master_info(client, broker, main).await?;
-        let info = info.ok_or(ReplicationError::LogChanged)?;
-        start = align_with_master(node, main, &info).await?;
+    Ok(prepared)
+}
+
+/// Fails if `haMasterAddress` is known to lead to another broker than this master, as it does
+/// after a promotion by hand. The stream would come from a log that was not compared.
+async fn check_ha_master_address(
+    node: &HaContext,
+    main: &str,
+    master: &HaPeerInfo,
+) -> Result<(), ReplicationError> {
+    let configured = &node.broker.node.settings.raw.ha_master_address;
+    if let Some(address) = default_main_address(configured).filter(|address| address != main)
+        && let Ok(Some(other)) = peer::fetch_peer_info(&node.client, &address).await
+        && peer::at_host_of(configured, &other.ha_address).as_ref() == Some(configured)
+        && other.address != master.address
+    {
+        return Err(ReplicationError::HaMasterAddressOutdated {
+            configured: configured.clone(),
+            master: master.ha_address.clone(),
+        });
     }
-    record_connection(node, address, native.is_some());
-    let watch = watch_end(node, main.as_deref(), native.is_some());
-    tokio::select! {
-        ended = copy(node, &mut stream, start, None) => ended,
-        () = watch => Ok(()),
-    }
+    Ok(())
 }
 
 /// Checks that one of our brokers is the master of this group, and makes this log a beginning of
@@ -217,6 +284,14 @@ async fn align_with_upstream(
     main: &str,
 ) -> Result<HaStreamStart, ReplicationError> {
     let store = &node.broker.store;
+    let name = peer::fetch_upstream_config(&node.client, main, "brokerName").await?;
+    if let Some(broker_name) = name.filter(|name| name != node.broker.node.name()) {
+        let address = main.to_owned();
+        return Err(ReplicationError::UpstreamGroupMismatch {
+            address,
+            broker_name,
+        });
+    }
     if let Some(size) = peer::fetch_upstream_segment_size(&node.client, main).await? {
         check_segment_size(store, main, size)?;
     }
@@ -266,15 +341,6 @@ async fn oldest_upstream_position(
         }
         _ => Ok(HaStreamStart::LastFile),
     }
-}
-
-/// The master's main address while no name server knows it. Unless the master has announced its
-/// port, that is taken to be the default: one below the replication port.
-fn guess_main_address(node: &HaContext, target: &MasterEndpoints) -> Option<String> {
-    let (host, ha_port) = target.ha_address.as_ref()?.rsplit_once(':')?;
-    let announced = node.broker.ha_client.status().master_listen_port;
-    let port = announced.or_else(|| ha_port.parse::<u16>().ok()?.checked_sub(1))?;
-    Some(format!("{host}:{port}"))
 }
 
 pub(super) fn check_segment_size(

@@ -12,7 +12,7 @@ use broker::{Broker, BrokerConfig};
 use broker_core::leadership::Leadership;
 use broker_core::node::role::MasterAddress;
 use bytes::BytesMut;
-use harness::{TIMEOUT, eventually, start_broker};
+use harness::{TIMEOUT, apply, eventually, simulated_test, start_broker};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::connection::RemotingRequestView;
@@ -20,7 +20,7 @@ use remoting::server::{self, RemotingService, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::support::*;
 use crate::support::*;
@@ -440,13 +440,10 @@ async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
     slave.shutdown().await;
 }
 
-/// The main port of a stock master that is too busy to answer the first requests.
-#[derive(Default)]
-struct BusyMaster(AtomicU32);
+/// The main port of a master, with a response for each request code.
+struct MainPort<F>(F);
 
-const REFUSED: u32 = 2;
-
-impl RemotingService for BusyMaster {
+impl<F: Fn(i32) -> RemotingCommand + Send + Sync + 'static> RemotingService for MainPort<F> {
     type ConnectionState = ();
 
     fn request(
@@ -456,73 +453,150 @@ impl RemotingService for BusyMaster {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        let response = match request.to_command().code {
-            request_code::GET_BROKER_RUNTIME_INFO
-                if self.0.fetch_add(1, Ordering::Relaxed) < REFUSED =>
-            {
-                RemotingCommand::error(response_code::SYSTEM_BUSY, "broker busy")
-            }
-            request_code::GET_BROKER_RUNTIME_INFO => {
-                let table = r#"{"table":{"commitLogMinOffset":"0","commitLogMaxOffset":"200000"}}"#;
-                RemotingCommand::response(response_code::SUCCESS)
-                    .with_body(table.as_bytes().to_vec())
-            }
-            request_code::GET_BROKER_CONFIG => RemotingCommand::response(response_code::SUCCESS),
-            _ => RemotingCommand::error(response_code::REQUEST_CODE_NOT_SUPPORTED, "unknown"),
-        };
+        let response = self.0(request.to_command().code);
         response.reply_to(&request).encode(out);
     }
 }
 
-/// Tells a slave where a stock master is, whose ports are not adjacent, and expects it to ask for
-/// the oldest message. Without a response it must not begin with the last file, because it would
-/// never get the others.
-async fn expect_copy_from_busy_stock_master(introduce: impl AsyncFnOnce(&Broker, String, String)) {
-    let replication = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let main = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let [address, ha_address] = [&main, &replication].map(|l| l.local_addr().unwrap().to_string());
-    let (busy, stop) = (Arc::new(BusyMaster::default()), CancellationToken::new());
-    let serving = server::serve(
-        main.into(),
-        ServerConfig::default(),
-        Arc::clone(&busy),
-        stop.clone(),
-    );
-    let serving = tokio::spawn(serving);
-    let dir = tempfile::tempdir().unwrap();
-    let slave = start_broker(slave(dir.path(), 1)).await;
-    introduce(&slave, address, ha_address).await;
-    let (mut stream, _) = replication.accept().await.unwrap();
-    // Position 0 would mean "the last file".
-    assert_eq!(report(&mut stream).await, 1);
-    assert!(busy.0.load(Ordering::Relaxed) > REFUSED);
-    drop(stream);
-    slave.shutdown().await;
-    stop.cancel();
-    serving.await.unwrap().unwrap();
+/// A master of this test whose ports are not adjacent, and a slave that does not know it yet.
+struct FakeMaster {
+    address: String,
+    ha_address: String,
+    replication: TcpListener,
+    slave: Arc<Broker>,
+    _stop: DropGuard,
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
-    expect_copy_from_busy_stock_master(async |slave, address, ha_address| {
-        Leadership::of(&slave.state).update_master(|known| {
+impl FakeMaster {
+    async fn start(
+        dir: &Path,
+        respond: impl Fn(i32) -> RemotingCommand + Send + Sync + 'static,
+    ) -> Self {
+        let replication = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let main = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let [address, ha_address] =
+            [&main, &replication].map(|l| l.local_addr().unwrap().to_string());
+        let (service, stop) = (Arc::new(MainPort(respond)), CancellationToken::new());
+        tokio::spawn(server::serve(
+            main.into(),
+            ServerConfig::default(),
+            service,
+            stop.clone(),
+        ));
+        Self {
+            address,
+            ha_address,
+            replication,
+            slave: start_broker(slave(dir, 1)).await,
+            _stop: stop.drop_guard(),
+        }
+    }
+
+    /// Gives the slave both addresses, as a name server would.
+    fn register(&self) {
+        Leadership::of(&self.slave.state).update_master(|known| {
             *known = MasterAddress {
-                address: Some(address),
-                ha_address: Some(ha_address),
+                address: Some(self.address.clone()),
+                ha_address: Some(self.ha_address.clone()),
             };
         });
+    }
+
+    /// The first position that the slave asks for on its next connection.
+    async fn next_start(&self) -> u64 {
+        let accepted = timeout(TIMEOUT, self.replication.accept()).await;
+        report(&mut accepted.unwrap().unwrap().0).await
+    }
+}
+
+/// The response of a stock master of this group, whose log begins at 0.
+fn stock_response(broker_name: &str, code: i32) -> RemotingCommand {
+    let body = match code {
+        request_code::GET_BROKER_RUNTIME_INFO => {
+            r#"{"table":{"commitLogMinOffset":"0","commitLogMaxOffset":"200000"}}"#.to_owned()
+        }
+        request_code::GET_BROKER_CONFIG => format!("brokerName={broker_name}\n"),
+        _ => return RemotingCommand::not_supported(code),
+    };
+    RemotingCommand::response(response_code::SUCCESS).with_body(body)
+}
+
+async fn await_disconnect_reason(slave: &Broker, part: &str) {
+    eventually(part, async || {
+        let reason = slave.state.ha_client.status().disconnect_reason;
+        reason.is_some_and(|reason| reason.contains(part))
     })
     .await;
+    assert_eq!(slave.state.ha_client.status().connect_count, 0);
+}
+
+/// Without a response the slave must not begin with the last file, because it would never get the
+/// others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
+    const REFUSED: u32 = 2;
+    let (dir, requests) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU32::new(0)));
+    let counter = Arc::clone(&requests);
+    let master = FakeMaster::start(dir.path(), move |code| match code {
+        request_code::GET_BROKER_RUNTIME_INFO
+            if counter.fetch_add(1, Ordering::Relaxed) < REFUSED =>
+        {
+            RemotingCommand::error(response_code::SYSTEM_BUSY, "broker busy")
+        }
+        _ => stock_response("g", code),
+    })
+    .await;
+    master.register();
+    // Position 0 would mean "the last file".
+    assert_eq!(master.next_start().await, 1);
+    assert!(requests.load(Ordering::Relaxed) > REFUSED);
+    master.slave.shutdown().await;
 }
 
 /// Such a master registers only after its slave has connected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_finds_a_returning_stock_master_at_the_port_that_it_announces() {
-    expect_copy_from_busy_stock_master(async |slave, address, ha_address| {
-        let announcement = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
-            .with_ext("masterAddress", address)
-            .with_ext("masterHaAddress", ha_address);
-        assert!(TestClient::of(slave).call(announcement).await.is_success());
+async fn a_slave_finds_a_returning_stock_master_at_the_address_that_it_announces() {
+    let dir = tempfile::tempdir().unwrap();
+    let master = FakeMaster::start(dir.path(), |code| stock_response("g", code)).await;
+    let announcement = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
+        .with_ext("masterAddress", &master.address)
+        .with_ext("masterHaAddress", &master.ha_address);
+    assert!(
+        TestClient::of(&master.slave)
+            .call(announcement)
+            .await
+            .is_success()
+    );
+    assert_eq!(master.next_start().await, 1);
+    master.slave.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slave_copies_nothing_from_a_stock_master_of_another_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let master = FakeMaster::start(dir.path(), |code| stock_response("other", code)).await;
+    master.register();
+    await_disconnect_reason(&master.slave, "is other, not the master").await;
+    master.slave.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_slave_copies_nothing_if_its_ha_master_address_leads_to_a_former_master() {
+    let dir = tempfile::tempdir().unwrap();
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
+    let former = start_broker(BrokerConfig {
+        listen_port: 10911,
+        ..slave(dir.path(), 1)
     })
     .await;
+    let slave = start_broker(BrokerConfig {
+        ha_master_address: former.state.node.ha_address(),
+        ..slave(dir.path(), 2)
+    })
+    .await;
+    points_at(&slave, &master);
+    await_disconnect_reason(&slave, "leads to another broker").await;
+    for broker in [slave, former, master] {
+        broker.shutdown().await;
+    }
 }
