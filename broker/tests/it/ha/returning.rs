@@ -422,3 +422,29 @@ async fn an_offset_that_a_slave_took_for_a_deleted_topic_does_not_reach_the_new_
     slave.shutdown().await;
     master.shutdown().await;
 }
+
+/// A slave catches up before it hands offsets back, but a deletion can overtake its request.
+#[apply(simulated_test!)]
+async fn a_master_refuses_an_offset_that_a_slave_has_handed_back_before_a_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let master = harness::start_broker(self::master(dir.path(), "ASYNC_MASTER")).await;
+    let client = RecordingClient::of(&master);
+    client.create_group("G").await;
+    client.create_topic("T", 1).await;
+    let hand_back = async |position: u64| {
+        let request = RemotingCommand::request(request_code::UPDATE_CONSUMER_OFFSET)
+            .with_ext("consumerGroup", "G")
+            .with_ext("topic", "T")
+            .with_ext("queueId", "0")
+            .with_ext("commitOffset", "1")
+            .with_ext("stateLogPosition", position.to_string());
+        TestClient::of(&master).call(request).await.is_success()
+    };
+    let before = master.state.store.written_offset();
+    let delete = request_code::DELETE_TOPIC_IN_BROKER;
+    client.ok(delete, &[("topic", "T")]).await;
+    client.send(send_request("T", 0, 1, "", b"new")).await;
+    assert!(!hand_back(before).await);
+    assert!(hand_back(master.state.store.written_offset()).await);
+    master.shutdown().await;
+}
