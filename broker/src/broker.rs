@@ -16,11 +16,11 @@ use broker_core::delay::delivery::DueMessageDeliverer;
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
 use broker_core::delay::timers::{PeerTimerProgress, TimerMessageService, TimerSettings};
 use broker_core::leadership::Leadership;
-use broker_core::metadata::committer::{LocalMetadataCommitter, MetadataCommitter};
+use broker_core::metadata::changes::UnloggedMetadataChanges;
 use broker_core::metadata::offset::ConsumerOffsetManager;
 use broker_core::metadata::request_mode::MessageRequestModeManager;
 use broker_core::metadata::subscription::SubscriptionGroupManager;
-use broker_core::metadata::topic::TopicConfigManager;
+use broker_core::metadata::topic::{STATE_TOPIC, TopicConfigManager};
 use broker_core::metadata::users::UserManager;
 use broker_core::node::registrar::NamesrvRegistrar;
 use broker_core::node::role::ReplicaRole;
@@ -51,7 +51,6 @@ use crate::http::HealthProbeState;
 use crate::master_services::MasterServices;
 use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
-use crate::replication::dledger::metadata::{self, ReplicatedMetadata};
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha::{self, HaService, metadata_sync};
 use crate::retention::compaction::CompactionService;
@@ -206,36 +205,13 @@ impl Broker {
             Ok(store) => store?,
             Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
         };
-        let tables = prepared.as_ref().map(|prepared| {
-            let config = settings.store_root.join("config");
-            let files = metadata::MetadataFiles {
-                directory: prepared.directory.clone(),
-                topics: config.join("topics.json"),
-                groups: config.join("subscriptionGroup.json"),
-                users: config.join("users.json"),
-            };
-            ReplicatedMetadata::new(
-                Arc::clone(&store),
-                files,
-                prepared.metadata_checkpoint,
-                settings.election_timeout.duration(),
-            )
-        });
         let opened = Arc::clone(&store);
         let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
         let built = recorded
             .map_err(BrokerStartError::ReplicaStateFiles)
             .and_then(|()| {
                 let (access, ha_port) = ((tls, acl), replication.port());
-                build(
-                    settings,
-                    access,
-                    clock,
-                    store,
-                    tables.clone(),
-                    listen_address,
-                    ha_port,
-                )
+                build(settings, access, clock, store, listen_address, ha_port)
             });
         let built = built.and_then(|(state, registration)| {
             let failover = ha::FailoverService::prepare(&state)
@@ -266,7 +242,8 @@ impl Broker {
         });
         let state = &broker.state;
         broker.health.attach(&broker.services);
-        // A slave copies topics from its master, and a dledger group has its own metadata.
+        // A slave copies topics from its master, and a dledger member may not know yet that their
+        // records are committed.
         if state.node.settings.dledger.is_none()
             && state.node.settings.raw.broker_role != BrokerRole::Slave
         {
@@ -274,6 +251,11 @@ impl Broker {
         }
         state.metadata.topics.persist();
         state.metadata.groups.persist();
+        if !state.state_log.is_attached() {
+            // After a crash, files of another program would count as newer than the log again.
+            let writer = Arc::clone(&state.metadata.config_writer);
+            let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
+        }
         let thread = registration::start(registration, state).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
         start_background_services(state, &broker.background, &broker.ha)
@@ -283,11 +265,9 @@ impl Broker {
             metadata_sync::start(state, broker.stop.clone()).map_err(BrokerStartError::Thread)?;
         broker.threads.lock().push(thread);
         broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
-        if let (Some(prepared), Some(tables), Some(group)) =
-            (prepared, tables, state.node.settings.dledger.clone())
-        {
-            let group = DLedgerHandle::start(state, prepared, group, tables)
-                .map_err(BrokerStartError::Group)?;
+        if let (Some(prepared), Some(group)) = (prepared, state.node.settings.dledger.clone()) {
+            let group =
+                DLedgerHandle::start(state, prepared, group).map_err(BrokerStartError::Group)?;
             let _ = broker.services.dledger.set(group);
             let (context, stop) = (Arc::clone(&broker.services), broker.stop.clone());
             broker.spawn(async move {
@@ -619,7 +599,10 @@ fn listen_to_store(
 /// Called when new messages can be read: wakes everything that waits for them.
 fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage]) {
     let metadata = &state.metadata;
-    if state.node.role.role() == ReplicaRole::Slave && !metadata.committer.is_shared() {
+    if state.node.role.role() == ReplicaRole::Slave {
+        if arrivals.iter().any(|a| a.queue.topic() == STATE_TOPIC) {
+            state.state_log.signal().wake();
+        }
         state
             .metadata_sync
             .on_messages_arrived(&metadata.topics.table(), arrivals);
@@ -647,7 +630,6 @@ pub(crate) fn build(
     (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAcl>>),
     clock: Arc<dyn Clock>,
     store: Arc<MessageStore>,
-    tables: Option<Arc<ReplicatedMetadata>>,
     listen_address: SocketAddr,
     ha_port: u16,
 ) -> Result<
@@ -662,24 +644,20 @@ pub(crate) fn build(
     let file = |name: &str| -> PathBuf { settings.store_root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
     let (registrar, pending) = NamesrvRegistrar::new();
-    let local_committer = Arc::new(LocalMetadataCommitter::new(Arc::clone(&config_writer)));
-    let committer: Arc<dyn MetadataCommitter> = match &tables {
-        Some(tables) => Arc::clone(tables) as _,
-        None => Arc::clone(&local_committer) as _,
-    };
+    let unlogged = Arc::<UnloggedMetadataChanges>::default();
     let topics = Arc::new(TopicConfigManager::load(
         file("topics.json"),
         &raw,
         Arc::clone(&config_writer),
         Arc::clone(&clock),
         registrar.clone(),
-        Arc::clone(&committer),
+        Arc::clone(&unlogged),
     )?);
     let groups = SubscriptionGroupManager::load(
         file("subscriptionGroup.json"),
         Arc::clone(&config_writer),
         Arc::clone(&clock),
-        Arc::clone(&committer),
+        Arc::clone(&unlogged),
     )?
     .with_light_queues(raw.enable_lmq);
     let users = UserManager::load(
@@ -687,11 +665,8 @@ pub(crate) fn build(
         settings.authentication.clone(),
         Arc::clone(&config_writer),
         Arc::clone(&clock),
-        Arc::clone(&committer),
+        Arc::clone(&unlogged),
     )?;
-    if let Some(tables) = &tables {
-        tables.begin_with(topics.rows(), groups.rows(), users.rows());
-    }
     let request_modes = Arc::new(MessageRequestModeManager::load(
         file("messageRequestMode.json"),
         Arc::clone(&config_writer),
@@ -760,7 +735,6 @@ pub(crate) fn build(
         offsets,
         request_modes,
         users: Arc::new(users),
-        committer,
         config_writer,
     };
     let state = BrokerState::new(
@@ -772,7 +746,7 @@ pub(crate) fn build(
         Arc::new(schedule),
         Arc::new(timers),
     );
-    load_state_log(&state, local_committer)?;
+    load_state_log(&state, unlogged)?;
     Ok((Arc::new(state), pending))
 }
 
@@ -788,7 +762,7 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
 /// Replaces the state from the files by that of the log, if it has one.
 fn load_state_log(
     state: &BrokerState,
-    committer: Arc<LocalMetadataCommitter>,
+    unlogged: Arc<UnloggedMetadataChanges>,
 ) -> Result<(), StateRecordError> {
     let (schedule, timers) = (
         Arc::downgrade(&state.schedule),
@@ -810,25 +784,22 @@ fn load_state_log(
         }
         result => result,
     };
-    if !tables.committer.is_shared() {
-        let settings = &state.node.settings;
-        let is_foreign =
-            |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
-        if is_foreign("topics.json") || is_foreign("subscriptionGroup.json") {
-            // These tables are newer than the log. The other files may be older than it.
-            catch_up()?;
-            log.detach(log.end_offset(), || {});
-        }
-        let other_credentials = settings.authentication.other_credentials.as_deref();
-        log.include_metadata(StateLogMetadataManagers {
-            topics: Arc::clone(&tables.topics),
-            groups: Arc::clone(&tables.groups),
-            users: Arc::clone(&tables.users),
-            committer,
-            user_cipher: settings.credentials.as_deref().and_then(UserCipher::new),
-            other_user_cipher: other_credentials.and_then(UserCipher::new),
-        });
+    let settings = &state.node.settings;
+    let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
+    if is_foreign("topics.json") || is_foreign("subscriptionGroup.json") {
+        // These tables are newer than the log. The other files may be older than it.
+        catch_up()?;
+        log.detach(log.end_offset(), || {});
     }
+    let other_credentials = settings.authentication.other_credentials.as_deref();
+    log.include_metadata(StateLogMetadataManagers {
+        topics: Arc::clone(&tables.topics),
+        groups: Arc::clone(&tables.groups),
+        users: Arc::clone(&tables.users),
+        unlogged,
+        user_cipher: settings.credentials.as_deref().and_then(UserCipher::new),
+        other_user_cipher: other_credentials.and_then(UserCipher::new),
+    });
     catch_up()?;
     if !log.is_attached() {
         // From now on the file says which snapshots are newer than it.

@@ -9,6 +9,7 @@ use admin::AdminError;
 use broker_core::BrokerState;
 use broker_core::metadata::topic::placement::OrderTopicQueueLayout;
 use broker_core::metadata::topic::{Topic, perm};
+use broker_core::state::MetadataAckLevel;
 use futures::future::join_all;
 use protocol::placement::OrderQueues;
 use protocol::{RemotingCommand, request_code, response_code};
@@ -82,7 +83,7 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
 
 /// Asks the other masters and stores the lists. Clears `must_announce` if they were told. Returns
 /// whether all have answered.
-async fn round(broker: &BrokerState, must_announce: &mut bool) -> bool {
+async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let own = broker.node.name();
     let (mut masters, is_registered) = registered_masters(broker).await;
     masters.remove(own);
@@ -126,10 +127,10 @@ async fn round(broker: &BrokerState, must_announce: &mut bool) -> bool {
         set_own_queues(broker, topic, &mut queues);
         Some(queues)
     };
-    let since = broker.metadata.committer.current_version();
+    let level = MetadataAckLevel::Durable(broker.log_end());
     match broker.metadata.topics.update_order_queues(own, next) {
         Ok(false) => is_complete,
-        Ok(true) => broker.wait_for_metadata(since).await.is_ok() && is_complete,
+        Ok(true) => broker.publish_metadata(level).await.is_ok() && is_complete,
         Err(error) => {
             tracing::debug!(?error, "the queues for ordered messages were not stored");
             false

@@ -1,6 +1,5 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
-use broker_core::metadata::committer::{MetadataCommitError, MetadataCommitUnknown};
 use broker_core::quota::QuotaExceeded;
 use broker_core::state::{BrokerUnavailable, DurabilityError};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
@@ -140,27 +139,15 @@ impl From<CustomHeaderError> for RequestError {
     }
 }
 
-/// A change of topics or groups that was not committed, or whose outcome is unknown.
-impl From<MetadataCommitError> for RequestError {
-    fn from(refusal: MetadataCommitError) -> Self {
-        let error = match refusal {
-            MetadataCommitError::NotTaken(error) => error,
-            MetadataCommitError::InDoubt(doubt) => return doubt.into(),
-        };
+impl RequestError {
+    /// The response to a change of topics, groups or users that the log has refused.
+    pub(crate) fn unchanged(error: PutError) -> Self {
         let code = match &error {
             PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,
             PutError::Busy(_) => response_code::SYSTEM_BUSY,
             _ => response_code::SYSTEM_ERROR,
         };
         Self::new(code, format!("nothing is changed: {error}"))
-    }
-}
-
-/// The outcome of a change is unknown. The response code is the same as for a message whose outcome
-/// is unknown.
-impl From<MetadataCommitUnknown> for RequestError {
-    fn from(doubt: MetadataCommitUnknown) -> Self {
-        Self::system_error(doubt.to_string())
     }
 }
 
@@ -171,7 +158,7 @@ impl From<DurabilityError> for RequestError {
             return Self::new(response_code::SERVICE_NOT_AVAILABLE, error.to_string());
         }
         Self::system_error(format!(
-            "the change is made, but may still be lost: {error}"
+            "the change is made, but it is not known whether it will last: {error}"
         ))
     }
 }

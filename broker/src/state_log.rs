@@ -19,7 +19,6 @@ const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 /// See the description of this file.
 pub(crate) struct StateLogService {
     state: Arc<BrokerState>,
-    signal: Arc<ServiceSignal>,
     expiry: LiteTopicExpiryScanner,
     /// On the monotonic clock.
     json_exported_at: Duration,
@@ -27,11 +26,14 @@ pub(crate) struct StateLogService {
 
 impl Service for StateLogService {
     fn signal(&self) -> &Arc<ServiceSignal> {
-        &self.signal
+        self.state.state_log.signal()
     }
 
     fn step(&mut self) -> NextStep {
         self.state.state_log.tick();
+        if !self.state.metadata_sync.is_initial_copy() {
+            self.state.state_log.apply_users();
+        }
         self.expiry.step(&self.state);
         let now = self.state.node.clock.monotonic();
         if now >= self.json_exported_at + self.export_interval() {
@@ -51,7 +53,6 @@ impl StateLogService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            signal: Arc::default(),
             expiry: LiteTopicExpiryScanner::default(),
             json_exported_at: state.node.clock.monotonic(),
         }

@@ -231,12 +231,6 @@ impl ConfigFileWriter {
         self.shared.changed.notify_all();
     }
 
-    /// Whether all requested files are written.
-    pub fn is_idle(&self) -> bool {
-        let state = self.shared.state.lock();
-        !state.writing && state.pending.is_empty()
-    }
-
     /// Waits until all requested files are written. Returns false if a write has failed.
     pub fn flush(&self) -> bool {
         let mut state = self.shared.state.lock();

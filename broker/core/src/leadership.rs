@@ -54,6 +54,10 @@ impl<'a> Leadership<'a> {
             }
             progress
         });
+        if broker.node.elects_master() {
+            // The next master may have nothing but the log.
+            broker.state_log.log_detached_metadata();
+        }
         LeadershipPreparedToken(())
     }
 

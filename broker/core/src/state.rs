@@ -27,7 +27,6 @@ use crate::delay::timers::TimerMessageService;
 use crate::filter::FilterCache;
 use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
-use crate::metadata::committer::{MetadataCommitEpoch, MetadataCommitUnknown, MetadataCommitter};
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::subscription::SubscriptionGroupManager;
@@ -65,6 +64,15 @@ pub struct CommitLogEnd {
     /// [`PendingSendAckTable::epoch`]
     ack_epoch: u64,
     offset: u64,
+}
+
+/// How safe a change of topics, groups or users must be before its response.
+#[derive(Clone, Copy, Debug)]
+pub enum MetadataAckLevel {
+    /// In this broker's log.
+    Appended,
+    /// Synced, and replicated like a send. Has [`BrokerState::log_end`] from before the change.
+    Durable(CommitLogEnd),
 }
 
 /// Why a broker does not serve a request that needs a master. The text is the response's remark.
@@ -186,8 +194,6 @@ pub struct BrokerMetadata {
     pub request_modes: Arc<MessageRequestModeManager>,
     /// Users of 5.3 and their permissions.
     pub users: Arc<UserManager>,
-    /// Decides changes of topics, groups and users.
-    pub committer: Arc<dyn MetadataCommitter>,
     /// Writes the JSON files.
     pub config_writer: Arc<ConfigFileWriter>,
 }
@@ -384,54 +390,67 @@ impl BrokerState {
         );
     }
 
-    /// Whether changes of topics and groups since then are durable, and the name servers know every
+    /// Whether the log has all changes of topics, groups and users, and the name servers know every
     /// topic.
-    pub fn is_metadata_published(&self, since: MetadataCommitEpoch) -> bool {
-        self.node.registrar.is_up_to_date() && self.metadata.committer.is_committed(since)
+    pub fn is_metadata_published(&self) -> bool {
+        self.node.registrar.is_up_to_date() && !self.state_log.has_unlogged_metadata()
     }
 
-    /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
-    /// is short. Returns where the changes end in the state log, without waiting for a slave;
-    /// `None` if the log has refused them for now.
-    pub async fn wait_for_metadata(
-        &self,
-        since: MetadataCommitEpoch,
-    ) -> Result<Option<u64>, MetadataCommitUnknown> {
-        let mut end = Some(0);
-        if !self.metadata.committer.is_shared() {
-            let log = Arc::clone(&self.state_log);
-            let logged = runtime::task::spawn_blocking(move || log.flush_metadata()).await;
-            end = logged.ok().and_then(Result::ok);
+    /// Waits for the same, and returns where the records of the changes end. If a name server does
+    /// not answer, the wait is short.
+    ///
+    /// # Errors
+    ///
+    /// If the log refuses the records, or they do not reach `level` in time.
+    pub async fn publish_metadata(
+        self: &Arc<Self>,
+        level: MetadataAckLevel,
+    ) -> Result<u64, DurabilityError> {
+        let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        match level {
+            // Sends and heartbeats must not queue behind administrative requests.
+            MetadataAckLevel::Appended => drop(runtime::task::spawn_blocking(move || {
+                let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
+            })),
+            MetadataAckLevel::Durable(before) => {
+                // If the pool refuses, the sender is dropped.
+                let _ = self.pools.blocking.run(move || {
+                    let _ = sender.send(state.wait_metadata_durable(before));
+                });
+            }
         }
-        let agreed = self.metadata.committer.wait_committed(since).await;
+        let end = receiver.await.unwrap_or(Err(DurabilityError::Unconfirmed));
         self.node.registrar.wait_up_to_date().await;
-        agreed.map(|()| end)
+        end
     }
 
-    /// Deletes the other data of a topic that was removed from the table: leases, offsets,
-    /// statistics, queues, waiting messages. `entry_end` is where the Raft entry ends that deletes
-    /// it, in a dledger group. Blocks.
-    pub fn purge_topic(
-        &self,
-        topic: &str,
-        entry_end: Option<u64>,
-    ) -> Result<(), store::StoreError> {
-        self.leases.remove_queues(|group, popped, id| {
-            let parent = protocol::lite::parse_queue_name(popped).map(|(parent, _)| parent);
-            parent == Some(topic) || id.topic_kind.topic(group, popped) == topic
-        });
-        let deleted = self.state_log.delete_topic(topic, entry_end);
+    /// Deletes a topic with its leases, offsets, statistics and waiting messages. Call it in
+    /// [`Self::change_state`], and [`StateLog::remove_deleted_queues`] after that. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If this broker is not the master, or its log has no room. The topic stays then.
+    pub fn delete_topic(&self, topic: &str) -> Result<(), PutError> {
+        self.state_log.delete_topic(topic, || {
+            self.lite.remove_clients(|key, _| key.parent_topic == topic);
+            self.leases.remove_queues(|group, popped, id| {
+                let parent = protocol::lite::parse_queue_name(popped).map(|(parent, _)| parent);
+                parent == Some(topic) || id.topic_kind.topic(group, popped) == topic
+            });
+        })?;
         // Apache's broker would skip messages of a new topic with the old offsets.
         self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_topic(topic);
-        deleted
+        Ok(())
     }
 
     /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
-    pub fn purge_group(&self, group: &str, offsets: bool, entry_end: Option<u64>) {
-        self.state_log.delete_group(group, offsets, entry_end);
+    pub fn delete_group(&self, group: &str, offsets: bool) -> Result<(), PutError> {
+        self.state_log.delete_group(group, offsets)?;
+        self.lite.remove_clients(|key, _| key.group == group);
         self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_group(group);
+        Ok(())
     }
 
     /// Runs an administrative change of offsets, request modes or deletions, and waits until its
@@ -455,7 +474,7 @@ impl BrokerState {
         Ok(result)
     }
 
-    /// Call this before a change, for [`Self::confirm_metadata`].
+    /// Call this before a change, for [`MetadataAckLevel::Durable`].
     pub fn log_end(&self) -> CommitLogEnd {
         CommitLogEnd {
             ack_epoch: self.acks.epoch(),
@@ -463,28 +482,14 @@ impl BrokerState {
         }
     }
 
-    /// The wait of [`Self::change_state`], for changes of topics, groups and users. In a dledger
-    /// group, the caller must also wait for the committer.
-    pub async fn confirm_metadata(
-        self: &Arc<Self>,
-        before: CommitLogEnd,
-    ) -> Result<(), DurabilityError> {
-        let (state, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
-        // If the pool refuses, the sender is dropped.
-        let _ = self.pools.blocking.run(move || {
-            let _ = sender.send(state.wait_metadata_durable(before));
-        });
-        receiver.await.unwrap_or(Err(DurabilityError::Unconfirmed))
-    }
-
     /// These records are also synced with `ASYNC_FLUSH`, as Apache's broker syncs its files.
-    fn wait_metadata_durable(&self, before: CommitLogEnd) -> Result<(), DurabilityError> {
+    fn wait_metadata_durable(&self, before: CommitLogEnd) -> Result<u64, DurabilityError> {
         let end = self.state_log.flush_metadata()?;
         if !self.store.wait_flushed(end, INNER_PUT_TIMEOUT) {
             return Err(DurabilityError::Unconfirmed);
         }
         if !self.node.elects_master() {
-            return self.wait_durable(end, before.ack_epoch).map(drop);
+            return self.wait_durable(end, before.ack_epoch).map(|_| end);
         }
         // A replaced master may find nothing to change in its old tables. Only a record that is
         // confirmed after the request has arrived shows that they are current (Raft paper, section 8).
@@ -492,7 +497,7 @@ impl BrokerState {
             self.state_log.append_no_op()?;
         }
         self.wait_durable(end.max(before.offset + 1), before.ack_epoch)
-            .map(drop)
+            .map(|_| end)
     }
 
     /// How durable a record that ends here must be before its response, and the response code.

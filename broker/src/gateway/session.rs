@@ -14,6 +14,7 @@ use broker_core::pop::queue::{AutoRenewConsumerId, PopBatchId};
 use broker_core::pop::record::PopLeaseRecordWriter;
 use broker_core::pop::{AutoRenewedPopBatch, PopQueueId};
 use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::state::MetadataAckLevel;
 use bytes::Bytes;
 use futures::channel::mpsc::Sender;
 use grpc::message::{NotifyUnsubscribeLiteCommand, Status, TelemetryCommand, client_type};
@@ -447,10 +448,13 @@ impl GrpcSession {
         self: &Arc<Self>,
         principal: &Principal,
     ) -> Result<(), RequestError> {
-        let since = self.broker.metadata.committer.current_version();
         self.register(principal)?;
-        if !self.broker.is_metadata_published(since) {
-            self.broker.wait_for_metadata(since).await?;
+        if !self.broker.is_metadata_published() {
+            // The next heartbeat creates again what was lost.
+            let _ = self
+                .broker
+                .publish_metadata(MetadataAckLevel::Appended)
+                .await;
         }
         Ok(())
     }

@@ -77,12 +77,16 @@ pub(crate) fn send_back(
     }
     let unit = request.unit_mode;
     let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
-    let mut target = broker.metadata.topics.create_for_group(
-        &retry_topic,
-        group.retry_queue_nums,
-        perm::READ | perm::WRITE,
-        unit,
-    )?;
+    let mut target = broker
+        .metadata
+        .topics
+        .create_for_group(
+            &retry_topic,
+            group.retry_queue_nums,
+            perm::READ | perm::WRITE,
+            unit,
+        )
+        .map_err(RequestError::unchanged)?;
     if !perm::is_writable(target.config.perm) {
         return Err(RequestError::new(
             response_code::NO_PERMISSION,
@@ -110,12 +114,11 @@ pub(crate) fn send_back(
     };
     if is_dead {
         let dead_letters = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
-        target = broker.metadata.topics.create_for_group(
-            &dead_letters,
-            DLQ_QUEUES,
-            perm::READ | perm::WRITE,
-            unit,
-        )?;
+        target = broker
+            .metadata
+            .topics
+            .create_for_group(&dead_letters, DLQ_QUEUES, perm::READ | perm::WRITE, unit)
+            .map_err(RequestError::unchanged)?;
     }
     if !target.is_registered() {
         // The topic may be new. Its record must come before its messages, or the broker would not

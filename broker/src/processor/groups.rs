@@ -15,7 +15,7 @@ use super::attributes;
 use super::handler::{
     ExtFieldAccess, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
 };
-use super::topics::delete_topics;
+use super::topics::{confirm_deletion, delete_topics};
 use crate::authorization::Authorizer;
 use crate::pop::leases;
 use crate::pop::retries::pop_retry_topics;
@@ -52,7 +52,11 @@ pub(crate) fn update_and_create_subscription_group(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let config = checked(broker, body(request)?)?;
-    broker.metadata.groups.update([config])?;
+    broker
+        .metadata
+        .groups
+        .update([config])
+        .map_err(RequestError::unchanged)?;
     ok()
 }
 
@@ -67,7 +71,11 @@ pub(crate) fn update_and_create_subscription_group_list(
         .into_iter()
         .map(|config| checked(broker, config))
         .collect::<Result<_, _>>()?;
-    broker.metadata.groups.update(groups)?;
+    broker
+        .metadata
+        .groups
+        .update(groups)
+        .map_err(RequestError::unchanged)?;
     ok()
 }
 
@@ -127,7 +135,9 @@ pub(crate) fn update_and_get_group_forbidden(
                 format!("subscription group [{group}] does not exist"),
             ));
         };
-        groups.forbid(&config, topic, READ_FORBIDDEN_BIT, !readable)?;
+        groups
+            .forbid(&config, topic, READ_FORBIDDEN_BIT, !readable)
+            .map_err(RequestError::unchanged)?;
     }
     ok_json(&GroupForbidden {
         group: group.to_owned(),
@@ -144,7 +154,7 @@ pub(crate) fn delete_subscription_group(
     let name = request.text("groupName")?;
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     leases::wait_loaded(broker)?;
-    broker.change_state(|| delete_group(broker, name, offsets))?;
+    confirm_deletion(broker, || delete_group(broker, name, offsets))?;
     ok()
 }
 
@@ -160,7 +170,7 @@ pub(crate) fn delete_subscription_group_list(
     }
     leases::wait_loaded(broker)?;
     for name in names {
-        broker.change_state(|| delete_group(broker, name, list.clean_offset))?;
+        confirm_deletion(broker, || delete_group(broker, name, list.clean_offset))?;
     }
     ok()
 }
@@ -177,15 +187,7 @@ fn delete_group(broker: &BrokerState, name: &str, offsets: bool) -> Result<(), R
                 .flat_map(|topic| pop_retry_topics(broker, name, topic)),
         )?;
     }
-    broker.lite.remove_clients(|key, _| key.group == name);
-    let committer = &broker.metadata.committer;
-    let now = committer.current_version();
-    broker.metadata.groups.delete(name, offsets)?;
-    if committer.is_shared() {
-        // Each member of the dledger group purges it when the deletion is committed.
-        broker.pools.blocking.wait(committer.wait_committed(now))?;
-    } else {
-        broker.purge_group(name, offsets, None);
-    }
-    Ok(())
+    broker
+        .delete_group(name, offsets)
+        .map_err(RequestError::unchanged)
 }

@@ -6,6 +6,7 @@ use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult, ok, ok_json};
+use super::topics::{confirm_deletion, delete_topics};
 
 /// VIEW_BROKER_STATS_DATA (315).
 pub(crate) fn view_broker_stats_data(
@@ -49,13 +50,8 @@ pub(crate) fn clean_unused_topic(
             || store::is_light_queue(topic)
     });
     tracing::info!(?unused, "cleaning unused topics");
-    broker.change_state(|| {
-        for topic in &unused {
-            let purged = broker.purge_topic(topic, None);
-            purged.map_err(|error| RequestError::system_error(error.to_string()))?;
-        }
-        ok()
-    })
+    confirm_deletion(broker, || delete_topics(broker, unused.into_iter()))?;
+    ok()
 }
 
 /// DELETE_EXPIRED_COMMITLOG (329).

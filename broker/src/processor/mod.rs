@@ -39,11 +39,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::config::broker::BrokerConfig;
+use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
-use broker_core::metadata::committer::MetadataCommitEpoch;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use broker_core::quota::ConnectionQuotaSlots;
-use broker_core::{BrokerState, CommitLogEnd};
+use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
 use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
 use protocol::command::ReplyTarget;
@@ -318,32 +318,28 @@ fn dispatch(
     if let Err(refused) = route.check(broker) {
         return refused.write(request, out);
     }
-    let before = route.wait_for_metadata.then(|| MetadataCommitWait {
-        commit_epoch: broker.metadata.committer.current_version(),
-        log_end: route.master_only.then(|| broker.log_end()),
+    let level = route.wait_for_metadata.then(|| {
+        if route.master_only {
+            MetadataAckLevel::Durable(broker.log_end())
+        } else {
+            // A heartbeat must not wait for a slave, and the next one creates again what was lost.
+            MetadataAckLevel::Appended
+        }
     });
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
             let response = serve(broker, &command);
             let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
-            respond_after_metadata(broker, connection, request, reply, before, out);
+            respond_after_metadata(broker, connection, request, reply, level, out);
         }
         RequestCodeHandler::Client(serve) => {
             let reply = reply_to(request, serve(broker, connection, principal, &command));
-            respond_after_metadata(broker, connection, request, reply, before, out);
+            respond_after_metadata(broker, connection, request, reply, level, out);
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
             serve_blocking(broker, connection, route, request, command, out, move |r| {
-                let response = serve(&state, r)?;
-                if let Some(before) = before {
-                    state
-                        .pools
-                        .blocking
-                        .wait(state.wait_for_metadata(before.commit_epoch))
-                        .map_err(RequestError::from)?;
-                }
-                Ok(response)
+                serve(&state, r)
             });
         }
         RequestCodeHandler::Authorizing(serve) => {
@@ -394,46 +390,29 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
-/// What a successful response waits for.
-#[derive(Clone, Copy)]
-struct MetadataCommitWait {
-    commit_epoch: MetadataCommitEpoch,
-    /// For [`BrokerState::confirm_metadata`]. A heartbeat has none: it must not wait for a slave,
-    /// and the next one creates again what was lost.
-    log_end: Option<CommitLogEnd>,
-}
-
-/// Sends a successful response only when the changes since `before` are durable and the name
-/// servers know them. All other responses are sent at once.
+/// Sends a successful response only when its changes have reached `level`, and the name servers
+/// know them. All other responses are sent at once.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     request: &RemotingRequestView<'_>,
     reply: RemotingCommand,
-    before: Option<MetadataCommitWait>,
+    level: Option<MetadataAckLevel>,
     out: &mut BytesMut,
 ) {
-    let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {
+    let Some(level) = level.filter(|_| reply.code == response_code::SUCCESS) else {
         return respond_inline(&reply, out);
     };
-    if before.log_end.is_none() && broker.is_metadata_published(before.commit_epoch) {
+    let must_be_durable = matches!(level, MetadataAckLevel::Durable(_));
+    if !must_be_durable && broker.is_metadata_published() {
         return respond_inline(&reply, out);
     }
     let target = request.reply_key();
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     runtime::task::spawn(async move {
-        let confirmed = async {
-            if let Some(log_end) = before.log_end {
-                let committer = &broker.metadata.committer;
-                committer.wait_committed(before.commit_epoch).await?;
-                broker.confirm_metadata(log_end).await?;
-            }
-            broker.wait_for_metadata(before.commit_epoch).await?;
-            Ok(())
-        };
-        match confirmed.await {
-            Ok(()) => connection.send(&reply),
-            Err(error) => connection.send(&reply_to(&target, Err(error))),
+        match broker.publish_metadata(level).await {
+            Err(error) if must_be_durable => connection.send(&reply_to(&target, Err(error.into()))),
+            _ => connection.send(&reply),
         };
     });
 }

@@ -346,14 +346,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
         groups::delete_subscription_group,
     )
     .on_master()
-    .wait_for_metadata()
     .needs(RequiredPermission::group(A::DELETE).admin_only()),
     RequestDispatchEntry::blocking(
         code::DELETE_SUBSCRIPTION_GROUP_LIST,
         groups::delete_subscription_group_list,
     )
     .on_master()
-    .wait_for_metadata()
     .needs(
         RequiredPermission::group(A::DELETE)
             .in_body(access::of_deleted_groups)

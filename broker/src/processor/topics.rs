@@ -13,7 +13,6 @@ use protocol::body::{
 use protocol::quota::Quota;
 use protocol::static_topic::TopicQueueMappingDetail;
 use protocol::{RemotingCommand, response_code};
-use store::DiskReservePriority;
 
 use super::attributes;
 use super::handler::{
@@ -101,7 +100,11 @@ fn create_or_change(
     validate_config(&config).map_err(|error| invalid(error.to_string()))?;
     check_quota(broker, request, name, Some(&config))?;
     tracing::info!(topic = name, ?config, "create or change a topic");
-    broker.metadata.topics.update([config])?;
+    broker
+        .metadata
+        .topics
+        .update([config])
+        .map_err(RequestError::unchanged)?;
     ok()
 }
 
@@ -128,7 +131,11 @@ pub(crate) fn update_and_create_topic_list(
         validate_config(config).map_err(|error| invalid(error.to_string()))?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
     }
-    broker.metadata.topics.update(list.topic_config_list)?;
+    broker
+        .metadata
+        .topics
+        .update(list.topic_config_list)
+        .map_err(RequestError::unchanged)?;
     ok()
 }
 
@@ -216,43 +223,30 @@ fn delete_named_topics(
             .iter()
             .flat_map(|group| pop_retry_topics(broker, group, name));
         // The topic comes last, so that a repeated request finds what is left of its retry topics.
-        broker.change_state(|| delete_topics(broker, retry_topics.chain([name.clone()])))?;
+        confirm_deletion(broker, || {
+            delete_topics(broker, retry_topics.chain([name.clone()]))
+        })?;
         tracing::info!(topic = name, "deleted the topic");
     }
     ok()
 }
 
-/// Deletes topics with their queues, offsets and leases. Blocks.
+/// Deletes topics with their offsets and leases. Call it in [`confirm_deletion`]. Blocks.
 pub(super) fn delete_topics(
     broker: &BrokerState,
-    topics: impl Iterator<Item = String>,
+    mut topics: impl Iterator<Item = String>,
 ) -> Result<(), RequestError> {
-    let committer = &broker.metadata.committer;
-    let now = committer.current_version();
-    for topic in topics {
-        if broker.node.is_master() && !committer.is_shared() {
-            // Without its record, a restart would bring the topic back, and its queues only on slaves.
-            let has_room = broker
-                .store
-                .check_writable(DiskReservePriority::Essential, || 0);
-            has_room.map_err(|error| RequestError::system_error(error.to_string()))?;
-        }
-        broker.metadata.topics.delete(&topic)?;
-        broker
-            .lite
-            .remove_clients(|key, _| key.parent_topic == topic);
-        if !committer.is_shared() {
-            broker
-                .purge_topic(&topic, None)
-                .map_err(|error| RequestError::system_error(error.to_string()))?;
-        }
-    }
-    if committer.is_shared() {
-        // Each member of the group deletes the topic's queues and offsets when the deletion is
-        // committed.
-        broker.pools.blocking.wait(committer.wait_committed(now))?;
-    }
-    Ok(())
+    topics.try_for_each(|topic| broker.delete_topic(&topic).map_err(RequestError::unchanged))
+}
+
+/// Runs `delete`, waits until its records are safe, and removes the queues of its topics. Blocks.
+pub(super) fn confirm_deletion(
+    broker: &BrokerState,
+    delete: impl FnOnce() -> Result<(), RequestError>,
+) -> Result<(), RequestError> {
+    let confirmed = broker.change_state(delete);
+    let removed = broker.state_log.remove_deleted_queues();
+    confirmed.and(removed.map_err(|error| RequestError::system_error(error.to_string())))
 }
 
 /// GET_ALL_TOPIC_CONFIG (21): the whole table, or one page of it.

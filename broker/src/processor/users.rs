@@ -9,6 +9,7 @@ use broker_core::access::AccessDenied;
 use broker_core::access::users::{User, UserType, UserValidationError, name_of};
 use broker_core::metadata::users::UserChangeError;
 use broker_core::node::role::ReplicaRole;
+use broker_core::state::{DurabilityError, MetadataAckLevel};
 use protocol::body::{AclInfo, UserInfo};
 use protocol::quota::Quota;
 use protocol::{RemotingCommand, RemotingHeaderView, frame, json, request_code, response_code};
@@ -25,7 +26,7 @@ const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 impl From<UserChangeError> for RequestError {
     fn from(failure: UserChangeError) -> Self {
         match failure {
-            UserChangeError::Refused(refusal) => refusal.into(),
+            UserChangeError::Refused(refusal) => Self::unchanged(refusal),
             error => Self::new(response_code::NO_PERMISSION, error.to_string()),
         }
     }
@@ -48,11 +49,21 @@ pub(super) async fn change(
     let role = broker.node.role.current();
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {
-            let before = broker.metadata.committer.current_version();
-            let log_end = broker.log_end();
+            let is_logged = broker.state_log.logs_users();
+            if broker.node.elects_master() && !is_logged {
+                return Err(RequestError::system_error(
+                    "nothing is changed: the next master would not have this change. Give all brokers of the group the same innerClientAuthenticationCredentials",
+                ));
+            }
+            let level = MetadataAckLevel::Durable(broker.log_end());
             let response = make(&broker, from, &request)?;
-            broker.metadata.committer.wait_committed(before).await?;
-            broker.confirm_metadata(log_end).await?;
+            broker.publish_metadata(level).await?;
+            // After a restart, the file counts until the broker has caught up.
+            let writer = Arc::clone(&broker.metadata.config_writer);
+            let saved = runtime::task::spawn_blocking(move || writer.flush()).await;
+            if !is_logged && !matches!(saved, Ok(true)) {
+                return Err(DurabilityError::Unconfirmed.into());
+            }
             Ok(response)
         }
         (ReplicaRole::Slave, Some(master)) => {

@@ -12,12 +12,13 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
 use broker_core::delay::timers::TIMER_PROPERTY_BYTES;
+use broker_core::metadata::topic;
 use broker_core::metadata::topic::{
     AutoCreateTopicParams, MAX_TOPIC_BYTES, SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable,
     perm,
 };
-use broker_core::metadata::{committer, topic};
 use broker_core::quota::ConnectionQuotaSlots;
+use broker_core::state::MetadataAckLevel;
 use config::broker::BrokerConfig;
 use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -680,14 +681,14 @@ impl<'a> MessageAppender<'a> {
         };
         let topics = &self.broker.metadata.topics;
         let made = topics.create_in_send(request, sent.principal().address());
-        if let Some(topic) = made.map_err(|e| self.map_metadata_error(e))? {
+        if let Some(topic) = made.map_err(|e| self.map_put_error(&e))? {
             return Ok(ResolvedTopic::Made(topic));
         }
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
             self.retry_group(group)?;
             let topic = topics
                 .create_for_group(name, 1, perm::READ | perm::WRITE, header.unit_mode)
-                .map_err(|e| self.map_metadata_error(e))?;
+                .map_err(|e| self.map_put_error(&e))?;
             return Ok(ResolvedTopic::Made(topic));
         }
         Err(RequestError::new(
@@ -729,7 +730,7 @@ impl<'a> MessageAppender<'a> {
         topics
             .create_for_group(&name, DLQ_QUEUES, permission, false)
             .map(Some)
-            .map_err(|e| self.map_metadata_error(e))
+            .map_err(|e| self.map_put_error(&e))
     }
 
     fn forbidden(&self) -> RequestError {
@@ -794,14 +795,6 @@ impl<'a> MessageAppender<'a> {
         )
     }
 
-    /// RequestError because the topic could not be created.
-    fn map_metadata_error(&self, refusal: committer::MetadataCommitError) -> RequestError {
-        match refusal {
-            committer::MetadataCommitError::NotTaken(error) => self.map_put_error(&error),
-            committer::MetadataCommitError::InDoubt(doubt) => doubt.into(),
-        }
-    }
-
     /// Translates an error of the store into a response code. No other place does this.
     pub(crate) fn map_put_error(&self, error: &PutError) -> RequestError {
         match error {
@@ -825,15 +818,15 @@ impl<'a> MessageAppender<'a> {
     }
 }
 
-/// Waits until a topic that a send has just created is saved and registered at the name servers, as
+/// Waits until a topic that a send has just created is logged and registered at the name servers, as
 /// upstream does. Returns the position in the log that the response must also wait for, or `None`
 /// if the message is stored but a crash could take its topic.
-pub(crate) async fn wait_for_new_topic(broker: &BrokerState, topic: &Topic) -> Option<u64> {
-    // In a dledger group the message is behind its topic in the same log. If the topic's outcome is
-    // unknown, so is the message's, and the message's response reports it. In the other modes the
-    // topic's record may come second.
-    let since = broker.metadata.committer.current_version();
-    let end = broker.wait_for_metadata(since).await.unwrap_or(Some(0))?;
+pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic) -> Option<u64> {
+    // The topic's record may be behind the message.
+    let end = broker
+        .publish_metadata(MetadataAckLevel::Appended)
+        .await
+        .ok()?;
     topic.set_registered();
     Some(end)
 }

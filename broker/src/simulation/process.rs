@@ -218,7 +218,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     };
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let _inside = environment.runtime.enter();
-    let built = broker::build(settings, access, clock, store, None, address, port + 1);
+    let built = broker::build(settings, access, clock, store, address, port + 1);
     let (state, registration) = built.unwrap();
     // The name servers know every change at once.
     registration

@@ -580,30 +580,7 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Whether a queue of this topic has a record at or after `position`.
-    pub(crate) fn topic_has_records_from(
-        &self,
-        topic: &str,
-        position: u64,
-    ) -> Result<bool, StoreError> {
-        if self.light.owns(topic) {
-            return Ok(self.light.began_from(topic, position));
-        }
-        let ids: Vec<i32> = match self.topics.read().get(topic) {
-            Some(queues) => queues.keys().copied().collect(),
-            None => return Ok(false),
-        };
-        for id in ids {
-            if let Some(queue) = self.find(topic, id)?
-                && self.has_record_from(&queue, position)?
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// The same for one queue.
+    /// Whether the queue has a record at or after `position`.
     pub(crate) fn has_record_from(
         &self,
         queue: &ConsumeQueue,

@@ -109,13 +109,12 @@ impl ReadOnlyCommitLog {
         &self.dir
     }
 
-    /// `committed` is a position up to which the log of a dledger group is known to be committed.
-    /// The store itself may not know that yet. Any other log ignores it.
+    /// The part of the log that is final, and has no gap.
     ///
     /// # Errors
     ///
     /// If the files of the log cannot be listed or read.
-    pub fn extent(&self, committed: u64) -> Result<CopyableCommitLogRange, StoreError> {
+    pub fn extent(&self) -> Result<CopyableCommitLogRange, StoreError> {
         let mut files = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
@@ -140,7 +139,7 @@ impl ReadOnlyCommitLog {
         let follow = |pair: &&[u64]| pair[0] + segment_size == pair[1];
         let run = bases.windows(2).rev().take_while(follow).last();
         let start = run.map_or(last, |pair| pair[0]);
-        let synced = self.synced(committed)?.clamp(start, last + segment_size);
+        let synced = self.synced()?.clamp(start, last + segment_size);
         Ok(CopyableCommitLogRange {
             segment_size,
             range: start..synced,
@@ -148,7 +147,7 @@ impl ReadOnlyCommitLog {
     }
 
     /// Up to where the log is final: on disk for certain and, in a dledger group, committed.
-    fn synced(&self, committed: u64) -> Result<u64, StoreError> {
+    fn synced(&self) -> Result<u64, StoreError> {
         // A broker may be writing these files. Wait until they belong together.
         for _ in 0..READ_ATTEMPTS {
             let noted = FlushMarkState::read(&self.root)?.map(|noted| noted.flushed_offset);
@@ -156,18 +155,14 @@ impl ReadOnlyCommitLog {
                 RecoveryOffsetsReadResult::Valid(own) => {
                     let synced = noted.unwrap_or(own.dispatch_synced);
                     return Ok(if self.is_dledger {
-                        synced.min(own.dispatched.max(committed))
+                        synced.min(own.dispatched)
                     } else {
                         synced
                     });
                 }
                 RecoveryOffsetsReadResult::Nothing if noted.is_some() => {
                     let synced = noted.unwrap_or(0);
-                    return Ok(if self.is_dledger {
-                        synced.min(committed)
-                    } else {
-                        synced
-                    });
+                    return Ok(if self.is_dledger { 0 } else { synced });
                 }
                 RecoveryOffsetsReadResult::Nothing | RecoveryOffsetsReadResult::Outdated => {
                     runtime::thread::sleep(READ_RETRY_DELAY);
@@ -530,7 +525,8 @@ mod tests {
             assert!(store.wait_flushed(store.written_offset(), Duration::from_secs(60)));
             ends.push(store.written_offset());
         }
-        let extent = files.extent(ends[60]).unwrap();
+        store.shutdown();
+        let extent = files.extent().unwrap();
         assert_eq!((extent.segment_size, &extent.range), (4096, &(0..ends[60])));
         let copy = dir.path().join("copy").join(directory);
         for until in [45, 44, 20, 0] {

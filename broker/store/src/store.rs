@@ -788,16 +788,6 @@ impl MessageStore {
         self.queues.set_topic_blocked(topic, refused);
     }
 
-    /// Whether the topic has a record at or after this position of the log.
-    ///
-    /// # Errors
-    ///
-    /// If the topic's queues cannot be read.
-    pub fn topic_has_records_from(&self, topic: &str, position: u64) -> Result<bool, StoreError> {
-        Ok(self.confirm_offset() > position
-            && self.queues.topic_has_records_from(topic, position)?)
-    }
-
     /// Deletes the queues of a topic, and those of its lite topics. Its records stay in the log
     /// until retention deletes them.
     ///

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use admin::{AdminClient, AdminError};
+use broker::{BrokerConfig, BrokerSettings};
 use harness::{TIMEOUT, apply, eventually, simulated_test};
 use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use protocol::{RemotingCommand, request_code, response_code};
@@ -19,6 +20,10 @@ use crate::member::TestMember;
 
 /// Number of different names in the changes.
 const NAMES: u64 = 6;
+/// Users are replicated only with these.
+const CREDENTIALS: &str =
+    r#"innerClientAuthenticationCredentials={"accessKey":"brokers","secretKey":"of-the-brokers"}"#;
+const PASSWORD: &str = "password-of-a-user";
 
 /// A change, with the number that the row must have afterwards.
 #[derive(Clone, Debug)]
@@ -70,7 +75,7 @@ impl MetadataOperation {
             Self::User(name) => {
                 let user = UserInfo {
                     username: name.clone(),
-                    password: Some("secret".to_owned()),
+                    password: Some(PASSWORD.to_owned()),
                     ..UserInfo::default()
                 };
                 admin.create_user(address, &user).await
@@ -185,7 +190,7 @@ impl DLedgerCluster {
 
 async fn leaders_die_at_once(flush: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = DLedgerCluster::start(dir.path(), 3, flush, "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, flush, CREDENTIALS).await;
     cluster.all_sure().await;
     let mut random = fastrand::Rng::with_seed(7);
     let mut known = InMemoryMetadata::default();
@@ -315,6 +320,8 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     ] {
         change.ask(&cluster.admin, &address).await.unwrap();
     }
+    let send = to_queue("0", "topic-left", "kept");
+    cluster.admin.call(&address, send).await.unwrap();
     let before = cluster.all_alike(leader).await;
     let others = cluster.others(leader);
     for at in &others {
@@ -361,6 +368,24 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     cluster.all_sure().await;
     let now = cluster.taking().await;
     assert_eq!(cluster.all_alike(now).await, before);
+    // The former leader has kept the queues, and they take messages again.
+    let send = to_queue("0", "topic-left", "next");
+    cluster
+        .admin
+        .call(&cluster.nodes[now].address, send)
+        .await
+        .unwrap();
+    cluster.all_level().await;
+    cluster.shows_all(leader).await;
+    let (found, _) = cluster
+        .admin
+        .pull(&address, "topic-left", 0, 0, 32)
+        .await
+        .unwrap();
+    assert_eq!(
+        Vec::from_iter(found.into_iter().map(|m| m.body)),
+        [b"kept", b"next"]
+    );
     cluster.end().await;
 }
 
@@ -866,5 +891,67 @@ async fn what_the_files_said_before_the_first_start_is_known_to_the_whole_group(
     let leader = cluster.taking().await;
     let left: MetadataRows = [("group-old".to_owned(), 7)].into();
     assert_eq!(cluster.all_alike(leader).await, left);
+    cluster.end().await;
+}
+
+#[apply(simulated_test!)]
+async fn followers_apply_a_change_of_users_at_once_and_no_log_has_the_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", CREDENTIALS).await;
+    cluster.all_sure().await;
+    // The followers learn that they have caught up.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    for round in 0..3 {
+        let name = format!("user-{round}");
+        for change in [
+            MetadataOperation::User(name.clone()),
+            MetadataOperation::NoUser(name.clone()),
+        ] {
+            cluster.change(&change).await;
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            for node in &cluster.nodes {
+                let rows = rows(&cluster.admin, &node.address).await.unwrap();
+                assert_eq!(rows.get(&name).copied(), change.row().1, "{}", node.name);
+            }
+        }
+    }
+    for node in &cluster.nodes {
+        let log = fs::read(node.store.join(format!("dledger-{}/{:020}", node.name, 0))).unwrap();
+        let log = String::from_utf8_lossy(&log);
+        assert!(log.contains(r#"{"users":"#) && !log.contains(PASSWORD));
+    }
+    cluster.end().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_group_that_cannot_replicate_users_refuses_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let leader = &cluster.nodes[cluster.taking().await];
+    let change = MetadataOperation::User("user-0".into());
+    let refusal = change
+        .ask(&cluster.admin, &leader.address)
+        .await
+        .unwrap_err();
+    assert!(
+        refusal
+            .to_string()
+            .contains("innerClientAuthenticationCredentials")
+    );
+    assert_eq!(rows(&cluster.admin, &leader.address).await, Some([].into()));
+
+    let mut config = BrokerConfig {
+        authentication_enabled: true,
+        ..BrokerConfig::default()
+    };
+    config
+        .apply_file(&leader.conf, &fs::read(&leader.conf).unwrap())
+        .unwrap();
+    let refusal = BrokerSettings::new(config).err().unwrap();
+    assert!(
+        refusal
+            .to_string()
+            .contains("a dledger group replicates its users only with")
+    );
     cluster.end().await;
 }

@@ -9,8 +9,6 @@ use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog, RaftLogBase,
 };
 
-use crate::metadata::PersistedMetadata;
-
 /// Segment size of the simulated log. It is small, so that there are many segments and compaction
 /// has something to delete.
 pub(crate) const SEGMENT: u64 = 2048;
@@ -30,8 +28,6 @@ pub(crate) struct SimDisk {
     pub(crate) written: u64,
     pub(crate) flushed: u64,
     pub(crate) state: Option<Vec<u8>>,
-    /// The metadata as it was last saved.
-    pub(crate) tables: Option<PersistedMetadata>,
     /// With SYNC_FLUSH only flushed entries count.
     pub(crate) sync: bool,
     /// The disk is full, so nothing is accepted and nothing written.

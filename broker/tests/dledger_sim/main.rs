@@ -10,7 +10,6 @@ mod disk;
 mod eligibility;
 mod flow_control;
 mod measure;
-mod metadata;
 mod votes;
 mod world;
 

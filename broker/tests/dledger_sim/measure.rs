@@ -133,7 +133,6 @@ fn what_the_core_costs_an_entry() {
                     preferred_leader: None,
                     election_timeout: crate::ELECTION_TIMEOUT,
                     may_have_lost_entries: false,
-                    metadata_applied_index: 0,
                     now_ms: 1,
                     seed: 7,
                 };

@@ -27,7 +27,6 @@ fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
         preferred_leader: None,
         election_timeout: crate::ELECTION_TIMEOUT,
         may_have_lost_entries: false,
-        metadata_applied_index: 0,
         now_ms: life,
         seed: 11,
     };

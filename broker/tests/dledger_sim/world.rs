@@ -18,7 +18,6 @@ use broker_raft::member::{
 use broker_raft::message::{APPEND_BYTES, RaftPeerMessage};
 
 use crate::disk::{self, SEGMENT, SimDisk, SimLog, SimStateFile};
-use crate::metadata::{CommittedChanges, InMemoryMetadata};
 
 /// Environment variable with another seed for the named tests.
 const CASES: &str = "DLEDGER_SIM_CASES";
@@ -70,8 +69,6 @@ pub(crate) struct SimConfig {
     /// Average time between two faults in ms; 0 for no faults.
     pub(crate) fault_every: u64,
     pub(crate) send_every: u64,
-    /// Average time between two changes of topics or groups in ms; 0 for none.
-    pub(crate) change_every: u64,
     pub(crate) membership: bool,
     pub(crate) compaction: bool,
     pub(crate) preferred: Option<u64>,
@@ -89,7 +86,6 @@ impl SimConfig {
             max_delay: 2,
             fault_every: 0,
             send_every: 20,
-            change_every: 0,
             membership: false,
             compaction: false,
             preferred: None,
@@ -116,7 +112,6 @@ impl SimConfig {
             max_delay: [2, 10, 60, 200][r.below(4) as usize],
             fault_every: [150, 400, 1000][r.below(3) as usize],
             send_every: [10, 25, 60][r.below(3) as usize],
-            change_every: [0, 40, 150][(seed % 3) as usize],
             membership: r.permille(400),
             compaction: r.permille(500),
             preferred: r.permille(300).then(|| 1 + r.below(voters)),
@@ -148,15 +143,10 @@ pub(crate) struct SimStats {
     pub(crate) snapshots: u64,
     pub(crate) cuts: u64,
     pub(crate) recovered: u64,
-    /// Changes of topics and groups: acknowledged, taken back after a lost leadership, and rows
-    /// appended again.
-    pub(crate) tables: u64,
-    pub(crate) taken_back: u64,
-    pub(crate) renewed: u64,
 }
 
 impl SimStats {
-    fn fields(&mut self) -> [&mut u64; 23] {
+    fn fields(&mut self) -> [&mut u64; 20] {
         [
             &mut self.events,
             &mut self.acknowledged,
@@ -178,9 +168,6 @@ impl SimStats {
             &mut self.snapshots,
             &mut self.cuts,
             &mut self.recovered,
-            &mut self.tables,
-            &mut self.taken_back,
-            &mut self.renewed,
         ]
     }
 
@@ -226,7 +213,6 @@ pub(crate) struct SimNode {
     pub(crate) told: RaftCommitWatermark,
     pub(crate) role: Option<RaftRoleState>,
     pub(crate) conf: Membership,
-    pub(crate) known: InMemoryMetadata,
     writing: bool,
 }
 
@@ -241,7 +227,6 @@ enum SimEvent {
     Read,
     Fault,
     Membership,
-    Tables,
     Compact,
     Restart(u64),
     Heal,
@@ -272,7 +257,6 @@ pub(crate) struct Simulation {
     pub(crate) leaders: BTreeMap<u64, u64>,
     /// Ids of the sends that are committed.
     taken: BTreeSet<u64>,
-    pub(crate) agreed: CommittedChanges,
     next_id: u64,
     loud: bool,
     healed: bool,
@@ -300,7 +284,6 @@ impl Simulation {
             matching: BTreeMap::new(),
             leaders: BTreeMap::new(),
             taken: BTreeSet::new(),
-            agreed: CommittedChanges::default(),
             next_id: 0,
             loud: loud || harness::env_number(CASES).is_some(),
             healed: false,
@@ -317,9 +300,6 @@ impl Simulation {
         world.at(1, SimEvent::Read);
         if world.plan.fault_every > 0 {
             world.at(1000, SimEvent::Fault);
-        }
-        if world.plan.change_every > 0 {
-            world.at(1, SimEvent::Tables);
         }
         if world.plan.membership {
             world.at(1500, SimEvent::Membership);
@@ -374,7 +354,6 @@ impl Simulation {
             told: RaftCommitWatermark::default(),
             role: None,
             conf: Membership::default(),
-            known: InMemoryMetadata::default(),
             writing: false,
         });
         assert!(node.member.is_none());
@@ -386,8 +365,6 @@ impl Simulation {
         node.waiting.clear();
         node.role = None;
         node.writing = false;
-        let metadata_applied_index = self.load_tables(id);
-        let node = self.nodes.get_mut(&id).expect("just made");
         let saved = node.disk.borrow().state.clone();
         let saved = saved.map(|bytes| HardState::decode(&bytes).expect("a whole state file"));
         let settings = RaftSettings {
@@ -396,7 +373,6 @@ impl Simulation {
             preferred_leader: self.plan.preferred,
             election_timeout: crate::ELECTION_TIMEOUT,
             may_have_lost_entries: std::mem::take(&mut node.unclean),
-            metadata_applied_index,
             now_ms,
             seed: self.plan.seed ^ node.life << 32,
         };
@@ -617,7 +593,6 @@ impl Simulation {
         for &id in &all {
             self.check_acknowledged(id, u64::MAX);
         }
-        self.check_all_tables(&all);
         self.count.leaders = self.leaders.len() as u64;
         self.count.acknowledged = self.acknowledged.len() as u64;
     }
@@ -778,13 +753,6 @@ impl Simulation {
                     self.change_membership();
                 }
             }
-            SimEvent::Tables => {
-                let wait = 1 + self.random.below(2 * self.plan.change_every);
-                self.at(wait, SimEvent::Tables);
-                if !self.resting {
-                    self.change_tables();
-                }
-            }
             SimEvent::Compact => {
                 self.at(400, SimEvent::Compact);
                 let up: Vec<u64> = self.up();
@@ -812,10 +780,8 @@ impl Simulation {
     }
 
     pub(crate) fn compact(&mut self, id: u64) {
-        self.save_tables(id);
-        let kept_from = self.kept_from(id);
         let member = self.member(id);
-        let limit = member.compactable().min(kept_from);
+        let limit = member.compactable();
         member.log_mut().0.borrow_mut().compact(limit);
         self.on(id, SimMember::compacted);
     }
@@ -874,8 +840,7 @@ impl Simulation {
             role,
             truncated_phy_offset,
             membership,
-            metadata_indices,
-            reset_to_index,
+            is_log_reset: _,
         } = member.take_output();
         assert!(
             member.unstable() <= 1,
@@ -909,7 +874,6 @@ impl Simulation {
         if let Some(conf) = membership {
             node.conf = conf;
         }
-        let mut begins_to_lead = false;
         if let Some(now) = role {
             let before = node.role.replace(now);
             if !matches!(now.role, RaftRole::Leading) {
@@ -922,7 +886,6 @@ impl Simulation {
             }
             self.say(|_| format!("n{id} {now:?}"));
             if now.role == RaftRole::Leading && before.is_none_or(|b| b.role != RaftRole::Leading) {
-                begins_to_lead = true;
                 self.check_acknowledged(id, now.term);
                 // An earlier leader may not know yet that it was replaced.
                 for other in self.up().into_iter().filter(|&other| other != id) {
@@ -933,24 +896,10 @@ impl Simulation {
         if let Some(commit) = commit {
             self.committed_on(id, commit);
         }
-        self.settle_tables(
-            id,
-            truncated_phy_offset,
-            role,
-            reset_to_index,
-            &metadata_indices,
-        );
-        if begins_to_lead {
-            self.check_leads_tables(id);
-        }
         for m in messages {
             self.post(m);
         }
         self.schedule_write(id);
-    }
-
-    pub(crate) fn pump_in(&mut self, id: u64, life: u64, wait: u64) {
-        self.at(wait, SimEvent::Pump(id, life));
     }
 
     pub(crate) fn schedule_write(&mut self, id: u64) {
@@ -1376,9 +1325,6 @@ impl Simulation {
                         if self.aside.permille(800) {
                             for other in self.up().into_iter().filter(|&other| other != id) {
                                 self.lose_connection(other, id);
-                            }
-                            if self.plan.change_every > 0 {
-                                self.change_tables();
                             }
                         }
                     }

@@ -219,7 +219,7 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
     second.shutdown().await;
     first.shutdown().await;
 
-    let users = first.state.metadata.users.rows();
+    let users = first.state.metadata.users.snapshot().users;
     assert_eq!(users.len(), 1);
     // With other credentials the log cannot be read, and the file counts.
     for secret in ["inner", "rotated", "inner"] {
@@ -228,7 +228,11 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
             r#"{{"accessKey":"brokers","secretKey":"{secret}"}}"#
         ));
         let promoted = start_broker(promoted).await;
-        assert_eq!(promoted.state.metadata.users.rows(), users, "{secret}");
+        assert_eq!(
+            promoted.state.metadata.users.snapshot().users,
+            users,
+            "{secret}"
+        );
         promoted.shutdown().await;
     }
 }
@@ -248,7 +252,7 @@ async fn users_in_the_log_stay_readable_while_the_password_of_the_brokers_change
     let (root, at) = admin(&broker, "root", "first");
     root.create_user(&at, &user("one", "secret")).await.unwrap();
     broker.shutdown().await;
-    let users = broker.state.metadata.users.rows();
+    let users = broker.state.metadata.users.snapshot().users;
     let config_dir = broker.state.node.settings.store_root.join("config");
 
     for (own, other, has_file) in [
@@ -265,7 +269,11 @@ async fn users_in_the_log_stay_readable_while_the_password_of_the_brokers_change
             }
         }
         let broker = start(own, other).await;
-        assert_eq!(broker.state.metadata.users.rows(), users, "{own} {other:?}");
+        assert_eq!(
+            broker.state.metadata.users.snapshot().users,
+            users,
+            "{own} {other:?}"
+        );
         broker.shutdown().await;
     }
 }

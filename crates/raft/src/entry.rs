@@ -23,7 +23,7 @@ pub enum RaftEntryKind {
     Empty = 1,
     /// One [`RaftMembershipChange`] of the membership.
     Change = 2,
-    /// Changes of topics and groups.
+    /// The controller's table of broker groups.
     Tables = 3,
 }
 

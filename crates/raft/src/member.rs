@@ -9,7 +9,7 @@ use raft::eraftpb::Message;
 use raft::{RawNode, StateRole};
 
 use crate::entry::{
-    HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
+    HardState, HardStateStore, Membership, RaftEntryDescriptor, RaftEntryLog,
     RaftMemberRecoveryState, RaftMembershipChange,
 };
 use crate::gate::{RaftProposalGate, RaftProposalRejection};
@@ -66,9 +66,6 @@ pub struct RaftSettings {
     pub election_timeout: Duration,
     /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
     pub may_have_lost_entries: bool,
-    /// The index up to which the metadata of topics and groups is applied. Later changes are
-    /// reported again.
-    pub metadata_applied_index: u64,
     /// Wall clock at the start, from which the session gets its number.
     pub now_ms: u64,
     /// Seed of the random election time-outs.
@@ -123,12 +120,8 @@ pub struct RaftOutput {
     /// The new role, term or leader. The outcome is unknown to senders that are waiting for a
     /// response in an earlier term.
     pub role: Option<RaftRoleState>,
-    /// Committed entries of the kind [`RaftEntryKind::Tables`], in order. The caller applies their
-    /// changes before it shows anything behind them. Each index is reported once.
-    pub metadata_indices: Vec<u64>,
-    /// The log was reset and begins behind this index. The metadata must be rebuilt too, because
-    /// the entries it came from are gone.
-    pub reset_to_index: Option<u64>,
+    /// The log was emptied, and begins where that of the leader does.
+    pub is_log_reset: bool,
     /// The log was cut at this position. Senders that are waiting for later frames get an error, or
     /// learn that the outcome is unknown.
     pub truncated_phy_offset: Option<u64>,
@@ -386,23 +379,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let reported_commit = watermark(&log, hard.commit);
         let (saved_commit, term) = (hard.commit, hard.term);
         gate.close(RaftProposalRejection::NotLeader);
-        // Changes that were committed in an earlier session.
-        let metadata_indices = (settings.metadata_applied_index.max(base.index) + 1..=hard.commit)
-            .filter(|&i| {
-                log.entry(i)
-                    .is_some_and(|d| d.kind == RaftEntryKind::Tables)
-            })
-            .collect();
         let storage = RaftStorage::new(log, hard);
         let mut member = Self {
             id: settings.id,
             raw: RawNode::new(&config, storage, &logger())?,
             hard_state_store,
             gate,
-            out: RaftOutput {
-                metadata_indices,
-                ..RaftOutput::default()
-            },
+            out: RaftOutput::default(),
             preferred_leader: settings.preferred_leader,
             election_timeout: settings.election_timeout,
             ticks: 0,
@@ -896,11 +879,6 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 debug_assert!(now.end_phy_offset >= self.reported_commit.end_phy_offset);
                 self.reported_commit = now;
                 self.out.commit = Some(now);
-                let tables = &mut self.raw.mut_store().metadata_indices;
-                let later = tables.split_off(&(committed + 1));
-                self.out
-                    .metadata_indices
-                    .extend(std::mem::replace(tables, later));
                 self.gate.committed(now.end_phy_offset);
             }
         }

@@ -47,27 +47,21 @@ pub(super) struct RaftStorage<L> {
     pub(super) hard_state: HardState,
     /// Indices of membership changes that are in the log and not applied.
     pub(super) membership_indices: BTreeSet<u64>,
-    /// Indices of changes of topics and groups that are in the log and were not yet reported as
-    /// committed.
-    pub(super) metadata_indices: BTreeSet<u64>,
 }
 
 impl<L: RaftEntryLog> RaftStorage<L> {
     /// A storage over a log whose entries up to `hard.commit` are applied.
     pub(super) fn new(log: L, hard_state: HardState) -> Self {
-        let (mut membership_indices, mut metadata_indices) = (BTreeSet::new(), BTreeSet::new());
-        for index in hard_state.commit + 1..=log.last_index() {
-            match log.entry(index).map(|d| d.kind) {
-                Some(RaftEntryKind::Change) => membership_indices.insert(index),
-                Some(RaftEntryKind::Tables) => metadata_indices.insert(index),
-                _ => false,
-            };
-        }
+        let membership_indices = (hard_state.commit + 1..=log.last_index())
+            .filter(|&index| {
+                log.entry(index)
+                    .is_some_and(|d| d.kind == RaftEntryKind::Change)
+            })
+            .collect();
         Self {
             log,
             hard_state,
             membership_indices,
-            metadata_indices,
         }
     }
 

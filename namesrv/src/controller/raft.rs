@@ -81,7 +81,6 @@ impl RaftThread {
             preferred_leader: None,
             election_timeout: settings.election_timeout.duration(),
             may_have_lost_entries: false,
-            metadata_applied_index: log.last_index(),
             now_ms: runtime::time::unix_ms().unsigned_abs(),
             seed: fastrand::u64(..),
         };

@@ -8,8 +8,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use store::{CopyableCommitLogRange, ReadOnlyCommitLog};
 
 use crate::manifest::{
-    BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, DLEDGER_DIR, NamedBackup,
-    STATE_DIRS, TABLES, VERSION, checksum, object_name,
+    BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, NamedBackup, STATE_DIRS, VERSION,
+    checksum, object_name,
 };
 use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail};
 use crate::prune::prune_from;
@@ -419,51 +419,18 @@ fn check_continuity(
 }
 
 /// Reads all small files, and how much of the log can be saved.
-///
-/// In a dledger group, the tables of topics, groups and users follow from the log. So the log must
-/// contain all of their changes, and they must be those that [`TABLES`] describes.
 fn state(
     root: &Path,
     log: &ReadOnlyCommitLog,
 ) -> Result<(BTreeMap<String, Vec<u8>>, CopyableCommitLogRange), BackupError> {
-    let path = log.dir().join(TABLES);
-    let tables = || {
-        if log.is_dledger() {
-            read(&path)
-        } else {
-            Ok(None)
-        }
-    };
-    let mut before = tables()?;
-    for attempt in 1.. {
-        let mut files = BTreeMap::new();
-        add_files(root, &mut files)?;
-        // A member says once a second how far its log can be saved. The log must contain what the
-        // files count as done.
-        if log.is_dledger() && root.join(IN_USE_FILE).exists() {
-            std::thread::sleep(POSITION_IS_NEW);
-        }
-        let end = before.as_deref().map_or(Ok(0), end_of);
-        let extent = log.extent(end.map_err(BackupError::io("read", &path))?)?;
-        let after = tables()?;
-        if after == before || attempt == ATTEMPTS {
-            files.extend(after.map(|bytes| (format!("{DLEDGER_DIR}{TABLES}"), bytes)));
-            return Ok((files, extent));
-        }
-        before = after;
+    let mut files = BTreeMap::new();
+    add_files(root, &mut files)?;
+    // A member says once a second how far its log can be saved. The log must contain what the
+    // files count as done.
+    if log.is_dledger() && root.join(IN_USE_FILE).exists() {
+        std::thread::sleep(POSITION_IS_NEW);
     }
-    unreachable!("the last attempt returns")
-}
-
-/// The position in the log up to which the tables contain all changes.
-fn end_of(tables: &[u8]) -> io::Result<u64> {
-    #[derive(serde::Deserialize)]
-    struct Checkpoint {
-        // As in the broker's `MetadataCheckpoint`.
-        #[serde(default)]
-        end: u64,
-    }
-    Ok(serde_json::from_slice::<Checkpoint>(tables)?.end)
+    Ok((files, log.extent()?))
 }
 
 /// Adds the content of all small files, by their path in the store's directory.
@@ -546,16 +513,4 @@ async fn upload(
     };
     to.put(&part.name(), bytes).await?;
     Ok(Some(part))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn damaged_tables_have_no_position_in_the_log() {
-        assert_eq!(end_of(br#"{"index": 3, "end": 4096}"#).unwrap(), 4096);
-        assert!(end_of(br#"{"end": "x"}"#).is_err());
-        assert!(end_of(b"{").is_err());
-    }
 }

@@ -7,14 +7,9 @@ use sha2::{Digest as _, Sha256};
 /// Directories of the store that are saved besides the log. Queues and index are rebuilt from the
 /// log.
 pub(crate) const STATE_DIRS: [&str; 2] = ["config", "timers"];
-/// In the directory of a dledger log: how much of the log is contained in the files of topics,
-/// groups and users.
-pub(crate) const TABLES: &str = "tables";
-/// The directory of this file in a backup. In the store it has the name of the member.
-pub(crate) const DLEDGER_DIR: &str = "dledger/";
 
 /// The format of manifests. A reader refuses all others.
-pub(crate) const VERSION: u32 = 3;
+pub(crate) const VERSION: u32 = 4;
 
 /// Why a manifest cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,16 +182,13 @@ impl BackupManifest {
             .ok()
             .filter(|manifest: &Self| {
                 (manifest.segment_size > 0 || manifest.log.is_empty())
-                    && manifest.files.keys().all(|path| manifest.may_have(path))
+                    && manifest.files.keys().all(|path| Self::may_have(path))
             })
             .ok_or(InvalidManifest::Damaged)
     }
 
     /// Whether a backup can have a file with this path. A restore writes it below its target.
-    fn may_have(&self, path: &str) -> bool {
-        if let Some(name) = path.strip_prefix(DLEDGER_DIR) {
-            return self.dledger && name == TABLES;
-        }
+    fn may_have(path: &str) -> bool {
         path.split_once('/')
             .is_some_and(|(directory, name)| STATE_DIRS.contains(&directory) && is_file_name(name))
     }
@@ -239,16 +231,15 @@ mod tests {
             decode(r#"{"version":2}"#),
             InvalidManifest::UnreleasedVersion
         );
-        assert_eq!(decode(r#"{"version":3}"#), InvalidManifest::Damaged);
-        assert_eq!(decode(r#"{"version":4}"#), InvalidManifest::NewerVersion);
+        assert_eq!(decode(r#"{"version":4}"#), InvalidManifest::Damaged);
+        assert_eq!(decode(r#"{"version":5}"#), InvalidManifest::NewerVersion);
     }
 
     #[test]
     fn a_manifest_has_only_plain_file_names_in_the_directories_of_a_backup() {
-        for path in ["config/topics.json", "timers/newest", "dledger/tables"] {
+        for path in ["config/topics.json", "timers/newest"] {
             assert!(is_read(path, true), "{path}");
         }
-        assert!(!is_read("dledger/tables", false));
         for path in [
             "",
             "notes.txt",

@@ -7,9 +7,7 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::create::CONCURRENT_TRANSFERS;
-use crate::manifest::{
-    BackupCommitLogPart, BackupManifest, DLEDGER_DIR, is_file_name, object_name,
-};
+use crate::manifest::{BackupCommitLogPart, BackupManifest, is_file_name, object_name};
 use crate::plan::{self, add_rows};
 use crate::{BackupError, BackupRepository};
 
@@ -26,8 +24,7 @@ const USERS_FILE: &str = "config/users.json";
 /// place.
 const COMPLETE: &str = "restored";
 
-/// Restored files are for their owner alone: the users and the log of a dledger group have
-/// passwords.
+/// Restored files are for their owner alone, because the users have passwords.
 const FILE_MODE: u32 = 0o600;
 
 /// What to restore.
@@ -299,11 +296,7 @@ pub async fn restore(
             content = add_rows(&content, &newer, table).unwrap_or(content);
         }
         bytes += content.len() as u64;
-        let path = match path.strip_prefix(DLEDGER_DIR) {
-            Some(name) => unfinished.join(&log_directory).join(name),
-            None => unfinished.join(path),
-        };
-        write_file(&path, &content)?;
+        write_file(&unfinished.join(path), &content)?;
     }
     let directory = unfinished.join(&log_directory);
     fs::create_dir_all(&directory).map_err(BackupError::io("create", &directory))?;

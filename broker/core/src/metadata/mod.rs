@@ -1,7 +1,6 @@
-//! Topics, consumer groups, offsets and users, their files in `config`, and the decision about
-//! their changes.
+//! Topics, consumer groups, offsets and users, and their files in `config`.
 
-pub mod committer;
+pub mod changes;
 pub mod merge;
 pub mod offset;
 pub mod request_mode;

@@ -1,6 +1,6 @@
-//! The users of 5.3 and their permissions, stored in `config/users.json`. Slaves copy them from
-//! their master, and in a dledger group they are in the log, like topics and groups. (Upstream
-//! keeps them in RocksDB, on each broker for itself.)
+//! The users of 5.3 and their permissions, stored in `config/users.json`. They are also in the state
+//! log, and slaves copy them from their master. (Upstream keeps them in RocksDB, on each broker for
+//! itself.)
 //!
 //! The super users in the configuration of a broker always exist there, unless the table has a row
 //! with their name.
@@ -16,15 +16,13 @@ use protocol::json;
 use remoting::signature::SigningKey;
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
-use store::Clock;
+use store::{Clock, PutError};
 
 use crate::access::users::{CompiledAclUser, User, UserValidationError};
 use crate::access::{AccessDenied, AclDenialCounters, RequiredAclPermissions};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::committer::{
-    MetadataChangeBatch, MetadataCommitError, MetadataCommitter, json_size,
-};
+use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges, UserChanges, json_size};
 use crate::node::settings::AuthSettings;
 use crate::quota::QuotaLimiter;
 
@@ -86,12 +84,11 @@ impl CompiledAclUserTable {
         users
     }
 
-    fn text(&self) -> String {
-        let table = UserTable {
+    fn to_table(&self) -> UserTable {
+        UserTable {
             data_version: self.data_version,
             users: self.users(),
-        };
-        json::to_string_pretty(&table)
+        }
     }
 }
 
@@ -113,7 +110,7 @@ pub enum UserChangeError {
     #[error(transparent)]
     Denied(#[from] AccessDenied),
     #[error(transparent)]
-    Refused(#[from] MetadataCommitError),
+    Refused(#[from] PutError),
 }
 
 /// The users of this broker.
@@ -121,7 +118,7 @@ pub struct UserManager {
     path: PathBuf,
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
-    committer: Arc<dyn MetadataCommitter>,
+    unlogged: Arc<UnloggedMetadataChanges>,
     settings: AuthSettings,
     configured_super_users: UsersByName,
     table: ArcSwap<CompiledAclUserTable>,
@@ -137,19 +134,15 @@ impl UserManager {
         settings: AuthSettings,
         config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        committer: Arc<dyn MetadataCommitter>,
+        unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<UserTable> = if committer.starts_empty() {
-            None
-        } else {
-            config_file::read(&path)?
-        };
+        let stored: Option<UserTable> = config_file::read(&path)?;
         let stored = stored.unwrap_or_default();
         let manager = Self {
             path,
             config_writer,
             clock,
-            committer,
+            unlogged,
             configured_super_users: CompiledAclUserTable::of(
                 DataVersion::default(),
                 settings.super_users.clone(),
@@ -257,93 +250,31 @@ impl UserManager {
         if after.as_ref() == before {
             return Ok(());
         }
-        let mut table = CompiledAclUserTable::clone(&self.table.load());
-        match after {
-            Some(user) => {
-                self.committer
-                    .propose(MetadataChangeBatch::of_users([user.clone()]))?;
-                table.put(user);
-            }
-            None if self.configured_super_users.contains_key(name) => {
-                return Err(UserChangeError::Configured(name.to_owned()));
-            }
-            None => {
-                self.committer.propose(MetadataChangeBatch {
-                    deleted_users: vec![name.to_owned()],
-                    ..MetadataChangeBatch::default()
-                })?;
-                table.accounts.remove(name);
-            }
+        if after.is_none() && self.configured_super_users.contains_key(name) {
+            return Err(UserChangeError::Configured(name.to_owned()));
         }
-        self.changed(table);
-        Ok(())
+        Ok(self.put(name, after)?)
     }
 
     /// Creates those of these users that do not exist. Returns their number.
-    pub fn add_missing(&self, users: Vec<User>) -> Result<usize, MetadataCommitError> {
+    pub fn add_missing(&self, mut users: Vec<User>) -> Result<usize, PutError> {
         let _one = self.write_lock.lock();
-        let mut table = CompiledAclUserTable::clone(&self.table.load());
-        let mut missing = users;
-        missing.retain(|user| self.find(&user.username).is_none());
-        if missing.is_empty() {
-            return Ok(0);
+        users.retain(|user| self.find(&user.username).is_none());
+        for user in &users {
+            self.put(&user.username, Some(user.clone()))?;
         }
-        self.committer
-            .propose(MetadataChangeBatch::of_users(missing.clone()))?;
-        let count = missing.len();
-        missing.into_iter().for_each(|user| table.put(user));
-        self.changed(table);
-        Ok(count)
+        Ok(users.len())
     }
 
-    /// Shows changes that were committed by another leader.
-    pub fn apply_committed(&self, changes: &[MetadataChangeBatch]) {
-        if !changes.iter().any(MetadataChangeBatch::touches_users) {
-            return;
-        }
-        let _one = self.write_lock.lock();
-        let mut table = CompiledAclUserTable::clone(&self.table.load());
-        for changes in changes {
-            changes
-                .users
-                .iter()
-                .cloned()
-                .for_each(|user| table.put(user));
-            for name in &changes.deleted_users {
-                table.accounts.remove(name.as_str());
-            }
-        }
-        self.changed(table);
-    }
-
-    /// Replaces the table by the users that `shown` returns. It is called under the lock of the
-    /// table.
-    pub fn restore(&self, shown: impl FnOnce() -> Vec<User>) {
-        let _one = self.write_lock.lock();
-        let version = self.data_version();
-        self.changed(self.table.load().replaced(version, shown()));
-    }
-
-    /// All users of the table, by name. They include every change that was proposed.
-    pub fn rows(&self) -> Vec<User> {
+    /// The table, with all unlogged changes.
+    pub fn snapshot(&self) -> UserTable {
         drop(self.write_lock.lock());
-        self.table.load().users()
-    }
-
-    /// The text of the file for these users.
-    pub fn encode_file<'a>(&self, agreed: impl Iterator<Item = &'a User>) -> String {
-        CompiledAclUserTable::of(self.data_version(), agreed.cloned()).text()
+        self.table.load().to_table()
     }
 
     /// The version of the table, which grows with each change.
     pub fn data_version(&self) -> DataVersion {
         self.table.load().data_version
-    }
-
-    /// The version that includes every change that was proposed.
-    pub(crate) fn settled_version(&self) -> DataVersion {
-        let _one = self.write_lock.lock();
-        self.data_version()
     }
 
     /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last
@@ -369,10 +300,11 @@ impl UserManager {
         (part, None)
     }
 
-    /// Replaces the table by the master's.
-    pub fn sync_from_master(&self, master: UserTable) {
+    /// Replaces the table by the master's. `known` is the version from before that was fetched: if
+    /// the log has brought another one since, it may be newer, and nothing happens.
+    pub fn sync_from_master(&self, known: DataVersion, master: UserTable) {
         let _one = self.write_lock.lock();
-        if self.data_version() != master.data_version {
+        if self.data_version() == known && known != master.data_version {
             self.show(
                 self.table
                     .load()
@@ -394,14 +326,27 @@ impl UserManager {
         is_newer
     }
 
-    fn changed(&self, mut table: CompiledAclUserTable) {
+    /// Replaces or deletes one user. Each change has a version of its own, so that two tables with
+    /// the same version are equal, wherever their logs end.
+    fn put(&self, name: &str, user: Option<User>) -> Result<(), PutError> {
+        let mut table = CompiledAclUserTable::clone(&self.table.load());
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
         // A former master may have counted changes that the next one never had. With the time as a
         // lower limit, the later change still has the higher counter.
         version.counter = version.counter.max(version.timestamp);
+        self.unlogged.push(MetadataChange::Users(UserChanges {
+            version: *version,
+            users: Vec::from_iter(user.clone()),
+            deleted: Vec::from_iter(user.is_none().then(|| name.to_owned())),
+        }))?;
+        match user {
+            Some(user) => table.put(user),
+            None => drop(table.accounts.remove(name)),
+        }
         self.show(table);
         self.save();
+        Ok(())
     }
 
     fn show(&self, mut table: CompiledAclUserTable) {
@@ -411,13 +356,11 @@ impl UserManager {
     }
 
     fn save(&self) {
-        if !self.committer.is_shared() {
-            let (table, path) = (self.table.load_full(), self.path.clone());
-            self.config_writer.save_later(self.path.clone(), move || {
-                config_file::ensure_private_file(&path);
-                table.text()
-            });
-        }
+        let (table, path) = (self.table.load_full(), self.path.clone());
+        self.config_writer.save_later(self.path.clone(), move || {
+            config_file::ensure_private_file(&path);
+            json::to_string_pretty(&table.to_table())
+        });
     }
 }
 
@@ -426,7 +369,6 @@ mod tests {
     use protocol::body::UserInfo;
 
     use super::*;
-    use crate::metadata::committer::LocalMetadataCommitter;
 
     fn open(directory: &std::path::Path, config_writer: &Arc<ConfigFileWriter>) -> UserManager {
         let settings = AuthSettings {
@@ -436,10 +378,10 @@ mod tests {
             authentication_whitelist: vec![31],
             authorization_whitelist: vec![30, 31],
         };
-        let committer = Arc::new(LocalMetadataCommitter::new(Arc::clone(config_writer)));
+        let unlogged = Arc::default();
         let clock = Arc::new(store::SystemClock);
         let path = directory.join("users.json");
-        UserManager::load(path, settings, Arc::clone(config_writer), clock, committer).unwrap()
+        UserManager::load(path, settings, Arc::clone(config_writer), clock, unlogged).unwrap()
     }
 
     fn create(users: &UserManager, name: &str) {
@@ -540,8 +482,8 @@ mod tests {
         }
         assert_eq!(parts, 3);
         let slave = open(&directory.path().join("slave"), &config_writer);
-        slave.sync_from_master(all);
-        assert_eq!(slave.rows(), users.rows());
+        slave.sync_from_master(slave.data_version(), all);
+        assert_eq!(slave.snapshot().users, users.snapshot().users);
         assert_eq!(slave.data_version(), users.data_version());
     }
 }

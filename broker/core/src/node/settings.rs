@@ -95,6 +95,15 @@ impl BrokerSettings {
         let (credentials, authentication) = auth_settings(&config)?;
         let dledger = dledger_config(&config)?;
         if let Some(group) = &dledger {
+            if config.authentication_enabled
+                && credentials.as_ref().is_none_or(|c| c.secret_key.is_empty())
+            {
+                return refuse(
+                    "authenticationEnabled",
+                    "true",
+                    "a dledger group replicates its users only with innerClientAuthenticationCredentials: give all members the same",
+                );
+            }
             // In a dledger group only the election decides who is master.
             config.broker_role = BrokerRole::SyncMaster;
             config.broker_id = 0;

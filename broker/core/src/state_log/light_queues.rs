@@ -3,15 +3,19 @@
 use protocol::lite::parse_queue_name;
 use store::{PendingLightQueueRemoval, PutError};
 
-use super::StateLog;
 use super::record::{self, LightQueueOffsets, StateLogRow, StateRecordEncoder, StateRecordKind};
+use super::{StateLog, StateLogInner};
 
 /// Limit of the names in one record of a removal. They are a property, which has 32 KiB at most.
 const MAX_REMOVED_BYTES: usize = 16 * 1024;
 
 impl StateLog {
     /// Adds the idle offsets and the ends of all light queues to a snapshot.
-    pub(super) fn snapshot_light_queues(&self, out: &mut StateRecordEncoder) {
+    pub(super) fn snapshot_light_queues(
+        &self,
+        inner: &StateLogInner,
+        out: &mut StateRecordEncoder,
+    ) {
         self.offsets.visit_idle(|group, page| {
             out.extend(LightQueueOffsets::chunks(&page).map(|offsets| {
                 let group = group.to_owned();
@@ -23,6 +27,7 @@ impl StateLog {
                 let ends: Vec<_> = page
                     .into_iter()
                     .filter(|(queue, _)| self.store.is_light_queue(queue))
+                    .filter(|(queue, _)| !inner.is_being_deleted(queue))
                     .map(|(queue, info)| (queue, info.next_append_offset))
                     .collect();
                 out.extend(LightQueueOffsets::chunks(&ends).map(StateLogRow::LightQueueEnds));

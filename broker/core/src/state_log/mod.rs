@@ -12,6 +12,7 @@
 //! another program has written one of the JSON files, while a slave copies it from a master that
 //! does not log it, and while a slave acts for its master. The next snapshot ends this.
 
+mod deletion;
 mod escaped;
 mod interrupted;
 mod light_queues;
@@ -31,9 +32,11 @@ use std::time::Duration;
 use runtime::sync::{Mutex, RwLock};
 use store::{Clock, MessageStore};
 
+use self::deletion::PendingTopicDeletion;
 pub use self::escaped::EscapedMessageOffsets;
 use self::interrupted::DueBatchIntent;
 pub use self::metadata::StateLogMetadataManagers;
+use self::metadata::StateLogUserTable;
 use self::record::StateRecordKind;
 pub use self::record::{DelayedDeliveryProgress, StateRecordError};
 pub use self::user_cipher::UserCipher;
@@ -42,6 +45,7 @@ use crate::lite::LiteSubscriptionTable;
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::topic::STATE_TOPIC;
+use crate::service::ServiceSignal;
 
 /// Value of [`StateLog::lease_until_ms`] without a lease.
 const NO_LEASE: u64 = u64::MAX;
@@ -77,7 +81,7 @@ pub struct StateLog {
     /// On the monotonic clock, see [`Self::renew_lease`].
     lease_until_ms: AtomicU64,
     on_progress: OnceLock<DelayedDeliveryProgressListener>,
-    /// Empty in a dledger group.
+    signal: Arc<ServiceSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
     /// Empty with fixed roles.
     locks: OnceLock<Arc<RebalanceLockManager>>,
@@ -88,7 +92,6 @@ pub struct StateLog {
 struct StateLogInner {
     /// Queue offset of the next record to apply.
     next_queue_offset: i64,
-    applied_phy_offset: u64,
     /// [`MessageStore::truncation_count`] when records were last applied.
     truncation_count: u64,
     /// The next snapshot that is loaded must also repeat the deletions that are known.
@@ -109,10 +112,12 @@ struct StateLogInner {
     logged_progress: DelayedDeliveryProgress,
     /// The last applied record, if it begins a batch of due messages.
     open_delivery: Option<DueBatchIntent>,
-    /// The encrypted users of the snapshot and of the changes behind it, until writing begins.
-    encrypted_users: Vec<String>,
-    /// End of the last appended record with topics, groups or users.
-    metadata_end_offset: u64,
+    /// Empty on the writer.
+    users: StateLogUserTable,
+    /// End of the last appended record with topics, groups or users; `None` if changes were taken
+    /// back instead.
+    metadata_end_offset: Option<u64>,
+    pending_deletions: Vec<PendingTopicDeletion>,
 }
 
 /// An entry of the state log's ConsumeQueue.
@@ -148,7 +153,10 @@ impl StateLog {
             request_modes,
             clock,
             store_host,
-            inner: Mutex::default(),
+            inner: Mutex::new(StateLogInner {
+                metadata_end_offset: Some(0),
+                ..StateLogInner::default()
+            }),
             topic_deletion_offsets: RwLock::default(),
             delivered_phy_offsets: RwLock::default(),
             escaped: EscapedMessageOffsets::default(),
@@ -160,6 +168,7 @@ impl StateLog {
             must_reload: AtomicBool::new(true),
             lease_until_ms: AtomicU64::new(NO_LEASE),
             on_progress: OnceLock::new(),
+            signal: Arc::default(),
             metadata: OnceLock::new(),
             locks: OnceLock::new(),
         }
@@ -172,7 +181,7 @@ impl StateLog {
 
     /// Makes these tables a part of the state. Only the first call has an effect.
     pub fn include_metadata(&self, metadata: StateLogMetadataManagers) {
-        metadata.committer.set_role(false);
+        metadata.unlogged.set_role(false);
         let _ = self.metadata.set(metadata);
     }
 
@@ -184,6 +193,16 @@ impl StateLog {
     /// The subscriptions to lite topics, which are a part of the state.
     pub fn lite_subscriptions(&self) -> &Arc<LiteSubscriptionTable> {
         &self.lite
+    }
+
+    /// Wakes the service that calls [`Self::tick`].
+    pub fn signal(&self) -> &Arc<ServiceSignal> {
+        &self.signal
+    }
+
+    /// Whether changes of users are a part of the state. Does not block.
+    pub fn logs_users(&self) -> bool {
+        self.metadata.get().is_some_and(|m| m.user_cipher.is_some())
     }
 
     /// Whether the state follows from the log. Does not block.
@@ -275,10 +294,10 @@ impl StateLog {
         inner.needs_snapshot |= appended.is_some_and(|end| end != self.end_offset());
         self.offsets.set_role(true);
         if let Some(metadata) = self.metadata.get() {
-            let has_users = metadata.merge_users(&std::mem::take(&mut inner.encrypted_users));
+            let has_users = metadata.merge_users(&mut std::mem::take(&mut inner.users));
             inner.needs_snapshot |= !has_users && inner.snapshot_range.is_some();
-            inner.metadata_end_offset = 0;
-            metadata.committer.set_role(true);
+            inner.metadata_end_offset = Some(0);
+            metadata.unlogged.set_role(true);
         }
         if let Some(locks) = self.locks.get() {
             locks.begin_logging(self.clock.monotonic());
@@ -314,13 +333,14 @@ impl StateLog {
         if self.is_writer.load(Ordering::Acquire) {
             self.offsets.set_role(false);
             if let Some(metadata) = self.metadata.get() {
-                metadata.committer.set_role(false);
+                metadata.unlogged.set_role(false);
             }
             if let Some(locks) = self.locks.get() {
                 locks.end_logging();
             }
             self.must_reload.store(true, Ordering::Release);
             self.is_writer.store(false, Ordering::Release);
+            self.signal.wake();
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use protocol::message::MessageRecordView;
 use store::StoreError;
 
+use super::metadata::StateLogUserTable;
 use super::record::{self, MergedStateChanges, StateLogRow, StateRecordKind};
 use super::{DelayedDeliveryProgress, StateLog, StateLogCqUnit, StateLogInner, StateRecordError};
 use crate::metadata::topic::STATE_TOPIC;
@@ -34,6 +35,7 @@ impl StateLog {
         if self.is_writer.load(Ordering::Acquire) {
             return Ok(());
         }
+        self.abandon_deletions(inner);
         let truncations = self.store.truncation_count();
         let was_truncated =
             std::mem::replace(&mut inner.truncation_count, truncations) != truncations;
@@ -67,6 +69,17 @@ impl StateLog {
             self.set_snapshot(inner, None);
         }
         applied.map(drop)
+    }
+
+    /// Applies the changes of users that were read from the log. Call it only on a broker that has
+    /// caught up, because later records may have revoked these passwords.
+    pub fn apply_users(&self) {
+        let users = &mut self.inner.lock().users;
+        if let Some(metadata) = self.metadata.get()
+            && !users.encrypted_rows.is_empty()
+        {
+            metadata.merge_users(users);
+        }
     }
 
     /// Whether offsets were committed to this slave that its master does not have.
@@ -210,7 +223,8 @@ impl StateLog {
         }
         self.apply_queue_ends(&update, position);
         drop(update.light_queue_ends);
-        inner.encrypted_users = update.encrypted_users;
+        inner.users = StateLogUserTable::default();
+        inner.users.encrypted_rows = update.encrypted_users;
         self.lite.apply_logged(&update.lite, true);
         if !is_newer {
             self.offsets.restore_omitted(update.offsets);
@@ -219,13 +233,15 @@ impl StateLog {
 
         inner.snapshot_bytes = total_size(&parts);
         inner.bytes_since_snapshot = total_size(&changes);
-        inner.applied_phy_offset = changes.last().unwrap_or(&last).phy_offset;
         inner.needs_snapshot = false;
         inner.progress = DelayedDeliveryProgress::default();
         inner.open_delivery = update.open_delivery;
         *self.delivered_phy_offsets.write() = update.delivered_phy_offsets.into_iter().collect();
         let barrier = update.barrier_phy_offset.unwrap_or(last.phy_offset);
         self.barrier_phy_offset.store(barrier, Ordering::Release);
+        if self.has_unlogged_metadata() {
+            inner.metadata_end_offset = None;
+        }
         if let Some(metadata) = self.metadata.get() {
             metadata.replace(update.metadata);
         }
@@ -247,11 +263,10 @@ impl StateLog {
     ) -> Result<(), StateRecordError> {
         let mut update = MergedStateChanges::default();
         let records = self.read_changes(offsets, &mut update)?;
-        let Some(last) = records.last() else {
+        if records.is_empty() {
             return Ok(());
-        };
+        }
         inner.bytes_since_snapshot += total_size(&records);
-        inner.applied_phy_offset = last.phy_offset;
         for (topic, position) in &update.topic_deletion_offsets {
             self.forget_topic(topic, *position);
             self.clear_queues(topic, *position);
@@ -265,7 +280,7 @@ impl StateLog {
         inner.open_delivery = update.open_delivery;
         self.barrier_phy_offset
             .fetch_max(update.barrier_phy_offset.unwrap_or(0), Ordering::AcqRel);
-        inner.encrypted_users.extend(update.encrypted_users);
+        inner.users.encrypted_rows.extend(update.encrypted_users);
         if let Some(metadata) = self.metadata.get() {
             metadata.apply(update.metadata);
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use protocol::body::SetMessageRequestModeRequestBody;
+use protocol::body::{SetMessageRequestModeRequestBody, TopicConfig};
 use protocol::json;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -14,10 +14,10 @@ use store::{LightQueueMap, TimerProgress};
 use super::interrupted::DueBatchIntent;
 use crate::client::rebalance_lock::QueueLockRow;
 use crate::lite::LiteSubscriptionRow;
-use crate::metadata::committer::MetadataChangeBatch;
+use crate::metadata::changes::SubscriptionGroupRow;
 use crate::metadata::offset::{ConsumerOffsetRow, LoggedOffsetTable};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// The body of a record that says nothing to the state.
 pub(super) const NO_ROWS: &[u8] = &[VERSION];
 /// Most queues or positions in one row, so that a long list can be split between records.
@@ -52,8 +52,10 @@ impl StateRecordKind {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum StateLogRow {
-    /// Topics and consumer groups; never users.
-    Metadata(MetadataChangeBatch),
+    /// Created or changed topics.
+    Topics(Vec<TopicConfig>),
+    /// Created or changed consumer groups.
+    Groups(Vec<SubscriptionGroupRow>),
     /// Users, encrypted by [`super::UserCipher`].
     Users(String),
     Offsets(ConsumerOffsetRow),
@@ -291,12 +293,18 @@ impl DelayedDeliveryProgress {
     }
 }
 
+/// The last row of each topic and consumer group that has changed; `None` if it was deleted.
+#[derive(Debug, Default)]
+pub(super) struct MergedMetadataChanges {
+    pub(super) topics: BTreeMap<String, Option<TopicConfig>>,
+    pub(super) groups: BTreeMap<String, Option<SubscriptionGroupRow>>,
+}
+
 /// The result of a sequence of rows: the deletions, and the last value of everything that no later
 /// deletion has ended.
 #[derive(Debug, Default)]
 pub(super) struct MergedStateChanges {
-    /// Changes of topics and groups, in their order.
-    pub(super) metadata: Vec<MetadataChangeBatch>,
+    pub(super) metadata: MergedMetadataChanges,
     /// Encrypted changes of users, in their order.
     pub(super) encrypted_users: Vec<String>,
     pub(super) offsets: LoggedOffsetTable,
@@ -337,7 +345,16 @@ impl MergedStateChanges {
                 });
             }
             StateLogRow::Delivered(positions) => self.delivered_phy_offsets.extend(positions),
-            StateLogRow::Metadata(changes) => self.metadata.push(changes),
+            StateLogRow::Topics(topics) => {
+                let rows = topics.into_iter().map(|t| (t.topic_name.clone(), Some(t)));
+                self.metadata.topics.extend(rows);
+            }
+            StateLogRow::Groups(groups) => {
+                let rows = groups
+                    .into_iter()
+                    .map(|g| (g.config.group_name.clone(), Some(g)));
+                self.metadata.groups.extend(rows);
+            }
             StateLogRow::Users(sealed) => self.encrypted_users.push(sealed),
             StateLogRow::Offsets(row) => self.offsets.push(row),
             StateLogRow::RequestMode(mode) => self.request_modes.push(mode),
@@ -346,6 +363,7 @@ impl MergedStateChanges {
             }
             StateLogRow::Timers(timers) => self.progress.timers = Some(timers),
             StateLogRow::TopicDeleted { topic, position } => {
+                self.metadata.topics.insert(topic.clone(), None);
                 self.offsets.remove_topic(&topic);
                 self.light_queue_ends.remove_topic(&topic);
                 self.request_modes.retain(|mode| mode.topic != topic);
@@ -359,6 +377,7 @@ impl MergedStateChanges {
                 }
                 self.request_modes
                     .retain(|mode| mode.consumer_group != group);
+                self.metadata.groups.insert(group.clone(), None);
                 self.deleted_groups.push((group, offsets));
             }
             StateLogRow::QueueEnds { topic, ends } => {
@@ -410,7 +429,7 @@ mod tests {
             ),
         ];
         let body = concat!(
-            "\u{2}",
+            "\u{3}",
             r#"{"offsets":{"group":"G","topic":"T","queues":[[0,5],[1,null]],"resets":[0]}}"#,
             "\n",
             r#"{"topicDeleted":{"topic":"T","position":null}}"#,
@@ -428,7 +447,7 @@ mod tests {
 
     #[test]
     fn only_an_optional_row_may_be_unknown() {
-        let body = |row: &str| format!("\u{2}{row}\n{{\"delivered\":[7]}}\n");
+        let body = |row: &str| format!("\u{3}{row}\n{{\"delivered\":[7]}}\n");
         assert_eq!(
             decode(body(r#"{"optional":{"later":[1]}}"#).as_bytes()),
             Ok(vec![StateLogRow::Delivered(vec![7])])
@@ -441,9 +460,9 @@ mod tests {
 
     #[test]
     fn another_format_is_told_from_damage() {
-        assert_eq!(decode(b"\x03{}"), Err(StateRecordError::NewerVersion(3)));
+        assert_eq!(decode(b"\x04{}"), Err(StateRecordError::NewerVersion(4)));
         assert_eq!(decode(b"\x01"), Err(StateRecordError::UnreleasedVersion(1)));
-        for damaged in [&b""[..], b"\x00", b"\x02{\"offsets\""] {
+        for damaged in [&b""[..], b"\x00", b"\x03{\"offsets\""] {
             assert_eq!(decode(damaged), Err(StateRecordError::Damaged));
         }
     }

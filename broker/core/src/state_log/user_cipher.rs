@@ -5,27 +5,15 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use protocol::body::DataVersion;
 use remoting::signature::Credentials;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use serde::{Deserialize, Serialize};
 
-use crate::access::users::User;
+use crate::metadata::changes::UserChanges;
 
 /// Separates this key from other uses of the secret.
 const KEY_INFO: &[u8] = b"rocketcluster state log users 1";
-
-/// The content of a row with users.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct UserChanges {
-    /// The version of the table with these changes.
-    pub(super) version: DataVersion,
-    /// Created or changed users.
-    pub(super) users: Vec<User>,
-    pub(super) deleted: Vec<String>,
-}
 
 /// See the description of this module.
 pub struct UserCipher(LessSafeKey);
@@ -63,7 +51,10 @@ impl UserCipher {
 
 #[cfg(test)]
 mod tests {
+    use protocol::body::DataVersion;
+
     use super::*;
+    use crate::access::users::User;
 
     fn cipher(secret: &str) -> Option<UserCipher> {
         UserCipher::new(&Credentials {

@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use protocol::body::SetMessageRequestModeRequestBody;
 use protocol::message::{property, push_property};
-use store::{
-    AppendResult, AppendedRecord, DiskReservePriority, PutError, PutMessage, StoreError, TagsCode,
-};
+use store::{AppendResult, AppendedRecord, DiskReservePriority, PutError, PutMessage, TagsCode};
 
 use super::record::{self, ITEMS_PER_ROW, StateLogRow, StateRecordEncoder, StateRecordKind};
-use super::{DelayedDeliveryProgress, StateLog, StateLogInner};
+use super::{DelayedDeliveryProgress, StateLog, StateLogInner, StateLogMetadataManagers};
 use crate::metadata::topic::STATE_TOPIC;
 
 /// Size of a record's body, unless one row is larger.
@@ -47,6 +45,9 @@ impl StateLog {
             if let Err(error) = self.write_changes(&mut inner) {
                 tracing::debug!(%error, "offsets and progress are appended later");
             }
+            if let Err(error) = self.finish_deletions(&mut inner) {
+                tracing::debug!(%error, "the queues of a deleted topic are removed later");
+            }
         } else {
             self.catch_up_or_detach(&mut inner);
         }
@@ -73,7 +74,20 @@ impl StateLog {
         if self.has_unlogged_metadata() {
             self.write_changes(&mut inner)?;
         }
-        Ok(inner.metadata_end_offset)
+        inner.metadata_end_offset.ok_or(PutError::NotLeader)
+    }
+
+    /// Lets the next [`Self::tick`] append topics, groups and users that only the files have.
+    pub(crate) fn log_detached_metadata(&self) {
+        let has_rows = |tables: &StateLogMetadataManagers| {
+            !(tables.topics.rows().is_empty()
+                && tables.groups.rows().is_empty()
+                && tables.users.snapshot().users.is_empty())
+        };
+        if !self.is_attached() && self.metadata.get().is_some_and(has_rows) {
+            self.inner.lock().needs_snapshot = true;
+            self.signal.wake();
+        }
     }
 
     /// Appends a record without rows.
@@ -99,14 +113,14 @@ impl StateLog {
 
     fn unlogged_metadata_count(&self) -> usize {
         let metadata = self.metadata.get();
-        metadata.map_or(0, |metadata| metadata.committer.unlogged_count())
+        metadata.map_or(0, |metadata| metadata.unlogged.len())
     }
 
     /// Notes that the first `count` unlogged changes are in the log below `end`.
     fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
         if let Some(metadata) = self.metadata.get().filter(|_| count > 0) {
-            metadata.committer.mark_logged(count);
-            inner.metadata_end_offset = end;
+            metadata.unlogged.remove_first(count);
+            inner.metadata_end_offset = Some(end);
         }
     }
 
@@ -155,73 +169,12 @@ impl StateLog {
         self.request_modes.set(mode);
     }
 
-    /// Ends everything that belongs to a topic: queues, offsets, request modes and waiting
-    /// messages. `entry_end` is where the Raft entry ends that deletes it, in a dledger group.
-    ///
-    /// # Errors
-    ///
-    /// If its queues cannot be deleted.
-    pub fn delete_topic(&self, topic: &str, entry_end: Option<u64>) -> Result<(), StoreError> {
-        let mut inner = self.inner.lock();
-        let was_writer = self.is_writer();
-        // No message of the old topic may follow the record.
-        self.store.set_topic_blocked(topic, true);
-        let row = StateLogRow::TopicDeleted {
-            topic: topic.to_owned(),
-            position: None,
-        };
-        let position = self.log_deletion(&mut inner, row, entry_end);
-        if !self.store.is_raft_log() && inner.needs_snapshot && !self.is_writer() {
-            // The role or the lease has ended before the record was appended, so no snapshot will
-            // have it.
-            self.store.set_topic_blocked(topic, false);
-            return Ok(());
-        }
-        if let Some(position) = position {
-            self.forget_topic(topic, position);
-            self.note_deleted_queues(position);
-        }
-        if entry_end.is_none() && was_writer {
-            // After a power cut, only the record tells a former master that the queues are gone.
-            self.store
-                .wait_flushed(self.store.appended_offset(), FLUSH_TIMEOUT);
-        }
-        let deleted = self.store.delete_topic(topic);
-        self.store.set_topic_blocked(topic, false);
-        deleted
-    }
-
-    /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
-    pub fn delete_group(&self, group: &str, offsets: bool, entry_end: Option<u64>) {
-        let mut inner = self.inner.lock();
-        let row = StateLogRow::GroupDeleted {
-            group: group.to_owned(),
-            offsets,
-        };
-        if self.log_deletion(&mut inner, row, entry_end).is_some() {
-            self.forget_group(group, offsets);
-        }
-    }
-
-    /// Returns the position of the deletion, or `None` if it is applied already.
-    fn log_deletion(
+    /// Appends one row and returns its position, or leaves it to the next snapshot.
+    pub(super) fn write_or_defer(
         &self,
         inner: &mut StateLogInner,
         row: StateLogRow,
-        entry_end: Option<u64>,
     ) -> Option<u64> {
-        self.catch_up_or_detach(inner);
-        // A member that restarts applies Raft entries again, which the state log has passed.
-        if !self.is_writer() && entry_end.is_some_and(|end| end <= inner.applied_phy_offset) {
-            return None;
-        }
-        // A follower defers it, too: its leader may fail between the entry and its own record.
-        let position = self.write_or_defer(inner, row).or(entry_end);
-        Some(position.unwrap_or_else(|| self.store.appended_offset()))
-    }
-
-    /// Appends one row and returns its position, or leaves it to the next snapshot.
-    fn write_or_defer(&self, inner: &mut StateLogInner, row: StateLogRow) -> Option<u64> {
         let written = self.write_rows(inner, vec![row]);
         inner.needs_snapshot |= written.is_err();
         written.ok()
@@ -329,13 +282,13 @@ impl StateLog {
         self.prepare_append(inner)?;
         let (mut all, mut changes) = (Vec::new(), 0);
         if let Some(metadata) = self.metadata.get() {
-            let unlogged = metadata.committer.unlogged_changes();
+            let unlogged = metadata.unlogged.to_vec();
             changes = unlogged.len();
             all = metadata.change_rows(unlogged, self.row_limit());
         }
-        let has_barrier = rows.iter().any(StateLogRow::is_barrier);
         all.extend(rows);
-        let mut last = 0..inner.metadata_end_offset;
+        let has_barrier = all.iter().any(StateLogRow::is_barrier);
+        let mut last = 0..inner.metadata_end_offset.unwrap_or(0);
         for body in record::encode(&all, self.record_limit()) {
             let appended = self.write_record(StateRecordKind::Changes, &body)?;
             inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset;
@@ -375,7 +328,12 @@ impl StateLog {
             // get ahead of the log.
             self.store.wait_flushed(extent.end, FLUSH_TIMEOUT);
         }
-        self.mark_metadata_logged(inner, changes, extent.as_ref().map_or(0, |e| e.end));
+        let end = extent.as_ref().map_or(0, |e| e.end);
+        self.mark_metadata_logged(inner, changes, end);
+        for deletion in &mut inner.pending_deletions {
+            deletion.end_phy_offset.get_or_insert(end);
+            inner.metadata_end_offset = Some(end);
+        }
         self.set_snapshot(inner, extent);
         (inner.snapshot_bytes, inner.bytes_since_snapshot) = (bytes, 0);
         inner.logged_progress = inner.progress.clone();
@@ -424,7 +382,7 @@ impl StateLog {
         rows.extend(delivered.map(StateLogRow::Delivered));
         self.offsets.clear_unlogged();
         // Before the other offsets, among which an idle one is as soon as it changes.
-        self.snapshot_light_queues(&mut rows);
+        self.snapshot_light_queues(inner, &mut rows);
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
         rows.extend(offsets.into_iter().map(StateLogRow::Offsets));
         if let Some(locks) = self.locks.get() {
@@ -433,6 +391,9 @@ impl StateLog {
         let lite = self.lite.snapshot_rows();
         rows.extend(lite.into_iter().map(StateLogRow::LiteSubscriptions));
         for (topic, queue_ids) in self.store.queues() {
+            if inner.is_being_deleted(&topic) {
+                continue;
+            }
             let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
             let ends: Vec<(i32, Option<i64>)> = queue_ids
                 .into_iter()

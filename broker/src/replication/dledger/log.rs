@@ -275,20 +275,16 @@ pub(super) struct RaftFrameStamper {
 }
 
 impl RaftFrameAppendHook for RaftFrameStamper {
-    fn stamp(
-        &self,
-        entry: RaftEntryId,
-        kind: u32,
-        position: u64,
-        len: u32,
-    ) -> Result<(), PutError> {
-        let kind = u8::try_from(kind)
-            .ok()
-            .and_then(RaftEntryKind::from_u8)
-            .ok_or(PutError::NotLeader)?;
+    fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError> {
         let stamped = self
             .gate
-            .stamp_as(entry.term, entry.index, kind, position, len)
+            .stamp_as(
+                entry.term,
+                entry.index,
+                RaftEntryKind::Records,
+                position,
+                len,
+            )
             .map_err(|why| match why {
                 RaftProposalRejection::NotLeader | RaftProposalRejection::Paused => {
                     PutError::NotLeader

@@ -7,7 +7,6 @@
 mod handshake;
 mod health;
 pub mod log;
-pub mod metadata;
 mod metrics;
 mod peers;
 pub mod service;

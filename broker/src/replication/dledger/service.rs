@@ -24,8 +24,8 @@ use broker_raft::entry::{
 };
 use broker_raft::gate::RaftProposalGate;
 use broker_raft::member::{
-    LeaderIneligibility, RaftCommitWatermark, RaftMember, RaftMemberError, RaftOutput,
-    RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
+    LeaderIneligibility, RaftMember, RaftMemberError, RaftOutput, RaftRequestError, RaftRole,
+    RaftSettings, RaftStatus, TICK_MS, stall_timeout,
 };
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use runtime::sync::mpsc;
@@ -35,7 +35,6 @@ use tokio::time::Instant;
 
 use super::health::RaftDriverWatchdog;
 use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
-use super::metadata::{self, CommittedMetadataEntry, ReplicatedMetadata};
 use super::peers::RaftPeerIdentities;
 use super::transport::{
     InboundRaftMessage, RaftPeerIdentity, RaftPeerTransport, RaftTransportHandler,
@@ -208,7 +207,6 @@ pub struct DLedgerHandle {
     watchdog: Arc<RaftDriverWatchdog>,
     peers: Arc<RaftPeerIdentities>,
     store: Arc<MessageStore>,
-    metadata: Arc<ReplicatedMetadata>,
     threads: Mutex<Vec<runtime::thread::JoinHandle>>,
 }
 
@@ -219,8 +217,6 @@ pub struct DLedgerBootstrap {
     /// A position up to which the log is committed.
     pub committed_phy_offset: u64,
     raft_state: Option<PersistedRaftState>,
-    /// How much of the topics and groups was saved beside the log.
-    pub metadata_checkpoint: Option<metadata::MetadataCheckpoint>,
     /// The log was restored from a backup, and no member has begun with it yet.
     pub is_restored_backup: bool,
     listener: runtime::net::BoundListener,
@@ -234,13 +230,10 @@ pub fn prepare(
 ) -> io::Result<DLedgerBootstrap> {
     debug_assert!(config.peers.contains_key(&config.self_id));
     let (listener, _) = remoting::listen::bind(bind)?;
-    // Users are entries of the log, with their passwords.
     store::ensure_private_dir(&directory)?;
     let raft_state = RaftStateFile::load(&directory)?;
     let is_restored_backup = raft_state.is_none() && directory.join(store::RESTORED).exists();
     Ok(DLedgerBootstrap {
-        metadata_checkpoint: metadata::MetadataCheckpoint::load(&directory)
-            .map_err(io::Error::other)?,
         directory,
         committed_phy_offset: match &raft_state {
             Some(saved) => saved.committed_phy_offset,
@@ -260,7 +253,6 @@ impl DLedgerHandle {
         broker: &Arc<BrokerState>,
         prepared: DLedgerBootstrap,
         config: DLedgerConfig,
-        metadata: Arc<ReplicatedMetadata>,
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
         let flushed =
@@ -293,7 +285,6 @@ impl DLedgerHandle {
                 .raft_state
                 .as_ref()
                 .is_some_and(|s| s.may_have_lost(store.last_shutdown(), store.written_offset())),
-            metadata_applied_index: metadata.applied(),
             now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
             seed: fastrand::u64(..),
         };
@@ -301,20 +292,13 @@ impl DLedgerHandle {
         let begun = prepared
             .is_restored_backup
             .then(|| restored_state(&store, &settings.membership));
-        let mut member =
-            RaftMember::new(settings, saved.or(begun.flatten()), log, state_file, gate)
-                .map_err(io::Error::other)?;
+        let member = RaftMember::new(settings, saved.or(begun.flatten()), log, state_file, gate)
+            .map_err(io::Error::other)?;
         // From now on the member has a state. If that is lost, it must not begin again.
         match fs::remove_file(prepared.directory.join(store::RESTORED)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let entries = member.take_output().metadata_indices;
-        metadata
-            .replay(broker, &entries)
-            .map_err(io::Error::other)?;
-        let waker = Arc::clone(&inbox);
-        metadata.start(broker, Arc::new(move || waker.wake()))?;
         let identity = RaftPeerIdentity {
             id: config.self_id,
             dledger_group: config.group.clone(),
@@ -340,9 +324,6 @@ impl DLedgerHandle {
             store: Arc::clone(&store),
             inbox: Arc::clone(&inbox),
             status: Arc::clone(&status),
-            metadata: Arc::clone(&metadata),
-            to_apply: VecDeque::new(),
-            commit: RaftCommitWatermark::default(),
             visible_phy_offset,
             peers: Arc::clone(&peers),
             configured_peers: config.peers.clone(),
@@ -392,7 +373,6 @@ impl DLedgerHandle {
             watchdog,
             peers,
             store,
-            metadata,
             threads: Mutex::new(vec![thread, watch]),
         })
     }
@@ -583,7 +563,6 @@ impl DLedgerHandle {
         for thread in threads {
             let _ = thread.join();
         }
-        self.metadata.stop();
     }
 }
 
@@ -625,12 +604,6 @@ struct RaftDriver {
     store: Arc<MessageStore>,
     inbox: Arc<RaftDriverInbox>,
     status: Arc<Mutex<Option<RaftStatus>>>,
-    metadata: Arc<ReplicatedMetadata>,
-    /// Committed changes of topics and groups that are not applied yet. Clients see nothing behind
-    /// the first of them.
-    to_apply: VecDeque<CommittedMetadataEntry>,
-    /// The end of the committed part of the log.
-    commit: RaftCommitWatermark,
     /// The position up to which clients see the log.
     visible_phy_offset: Arc<AtomicU64>,
     peers: Arc<RaftPeerIdentities>,
@@ -723,7 +696,6 @@ impl RaftDriver {
             if let Some(reason) = self.store.poisoned() {
                 return Err(RaftMemberError::Io(io::Error::other(reason)));
             }
-            self.publish_committed()?;
             self.member.persisted()?;
             let out = self.member.take_output();
             let again = !out.messages.is_empty() || out.commit.is_some() || out.role.is_some();
@@ -735,9 +707,8 @@ impl RaftDriver {
     }
 
     fn act(&mut self, out: RaftOutput) -> Result<(), RaftMemberError> {
-        if let Some(position) = out.truncated_phy_offset {
+        if out.truncated_phy_offset.is_some() {
             self.mark_pending_unknown();
-            self.roll_back_metadata(position);
         }
         self.is_status_stale |= out.role.is_some() || out.membership.is_some();
         if let Some(role) = out.role {
@@ -751,32 +722,18 @@ impl RaftDriver {
             }
             tracing::info!(role = ?role.role, term = role.term, leader = ?role.leader, "the group");
         }
-        if let Some(index) = out.reset_to_index {
-            self.to_apply.clear();
-            self.metadata.reset(index);
-            if let Some(broker) = self.broker.upgrade() {
-                broker.metadata_sync.set_filling(true);
-            }
+        if out.is_log_reset
+            && let Some(broker) = self.broker.upgrade()
+        {
+            broker.metadata_sync.set_filling(true);
         }
-        if !out.metadata_indices.is_empty() {
-            let log = self.member.log();
-            let committed = |&index: &u64| {
-                let end_phy_offset = log.entry(index)?.end();
-                Some(CommittedMetadataEntry {
-                    index,
-                    end_phy_offset,
-                })
-            };
-            let entries: Option<Vec<CommittedMetadataEntry>> =
-                out.metadata_indices.iter().map(committed).collect();
-            let entries =
-                entries.ok_or(RaftMemberError::State("a change of topics cannot be read"))?;
-            self.to_apply.extend(&entries);
-            self.metadata.committed(entries);
-        }
-        if let Some(commit) = out.commit {
-            self.commit = commit;
-            self.publish_committed()?;
+        if let Some(position) = out.commit.map(|commit| commit.end_phy_offset)
+            && position
+                > self
+                    .visible_phy_offset
+                    .fetch_max(position, Ordering::AcqRel)
+        {
+            self.store.advance_confirm(position);
         }
         if let Some(conf) = out.membership {
             self.connect(&conf);
@@ -799,39 +756,6 @@ impl RaftDriver {
             }
         }
         Ok(())
-    }
-
-    /// Makes committed messages visible, up to the first change of topics or groups that is not
-    /// applied yet.
-    fn publish_committed(&mut self) -> Result<(), RaftMemberError> {
-        if let Some(reason) = self.metadata.failure() {
-            return Err(RaftMemberError::Io(io::Error::other(reason)));
-        }
-        if !self.to_apply.is_empty() {
-            let applied = self.metadata.applied();
-            while self.to_apply.front().is_some_and(|c| c.index <= applied) {
-                self.to_apply.pop_front();
-            }
-        }
-        let first = self.to_apply.front();
-        let position = first.map_or(self.commit.end_phy_offset, |c| {
-            c.end_phy_offset.min(self.commit.end_phy_offset)
-        });
-        if position > self.visible_phy_offset.load(Ordering::Acquire) {
-            self.visible_phy_offset.store(position, Ordering::Release);
-            self.store.advance_confirm(position);
-        }
-        if self.to_apply.is_empty() {
-            self.metadata.reached(self.commit.index);
-        }
-        Ok(())
-    }
-
-    /// Takes back the topics and groups whose frames lay at this position or behind it.
-    fn roll_back_metadata(&self, position: u64) {
-        if let Some(broker) = self.broker.upgrade() {
-            self.metadata.truncate(&broker, position);
-        }
     }
 
     fn connect(&self, conf: &Membership) {
@@ -908,7 +832,6 @@ impl RaftDriver {
             Leadership::of(&broker)
                 .step_down(next, self.visible_phy_offset.load(Ordering::Acquire));
         }
-        self.roll_back_metadata(0);
     }
 
     /// If the broker lost its role while the thread hung, sets the role that it has now.
@@ -982,13 +905,10 @@ impl RaftDriver {
         }
     }
 
-    /// Lets retention delete entries that are applied and not needed for the metadata. When it has
-    /// deleted some, the member drops old configurations.
+    /// Lets retention delete entries that are applied. When it has deleted some, the member drops
+    /// old configurations.
     fn compact(&mut self) -> Result<(), RaftMemberError> {
-        let needed = self
-            .member
-            .compactable()
-            .min(self.metadata.first_retained_index());
+        let needed = self.member.compactable();
         if needed != self.first_retained_index {
             self.first_retained_index = needed;
             if let Err(error) = self.store.allow_deletion_before(needed) {

@@ -3,8 +3,7 @@
 //! A master of ours logs its state ([`broker_core::state_log`]), and the slave asks it only for its
 //! users. Other masters are polled, as by upstream's `SlaveSynchronize`: for topics (21), groups
 //! (201), consumer offsets (43), delay offsets (45), timers (60) and request modes (402). They are
-//! asked for topics at once when the log contains a message of an unknown topic. In a dledger group
-//! topics, groups and users are Raft entries ([`broker_core::metadata::committer`]).
+//! asked for topics at once when the log contains a message of an unknown topic.
 //!
 //! This has a thread of its own, separate from replication. All requests use one connection to the
 //! master's main port; when it closes, the slave knows at once that its master is gone.
@@ -383,7 +382,7 @@ impl SlaveSynchronizer {
     async fn round(&mut self, master: &str, tables: bool) -> Result<(), MetadataSyncError> {
         let state_log_end = self.broker.state_log.end_offset();
         let info = self.may_copy(master).await?;
-        if tables && !self.broker.metadata.committer.is_shared() {
+        if tables {
             self.topics_unknown_to_master.clear();
             self.users(master).await?;
         }
@@ -482,7 +481,9 @@ impl SlaveSynchronizer {
         let known = self.broker.metadata.users.data_version();
         match fetch_users(&self.broker, &self.client, master, Some(known)).await? {
             UserSyncResponse::Same => {}
-            UserSyncResponse::Table(table) => self.broker.metadata.users.sync_from_master(table),
+            UserSyncResponse::Table(table) => {
+                self.broker.metadata.users.sync_from_master(known, table)
+            }
             UserSyncResponse::Withheld(reason) => {
                 if !std::mem::replace(&mut self.master_withholds_users, true) {
                     tracing::warn!(
@@ -532,7 +533,7 @@ impl SlaveSynchronizer {
     ) -> Result<(), MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
         let (mut topics, mut groups) = (None, None);
-        if tables && !broker.metadata.committer.is_shared() {
+        if tables {
             topics = self.fetch_topics(master).await?;
             groups = self.fetch_groups(master).await?;
         }

@@ -154,8 +154,7 @@ pub trait RaftFrameAppendHook: Send + Sync {
     /// # Errors
     ///
     /// An error rejects the append and is returned to its caller.
-    fn stamp(&self, entry: RaftEntryId, kind: u32, position: u64, len: u32)
-    -> Result<(), PutError>;
+    fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError>;
 }
 
 /// The position of each entry. Everything except `compacted` is a cache of the log's content.
@@ -522,47 +521,6 @@ impl RaftFrameIndex {
             }
         }
         Ok(self.frame(index, read)?.map(|f| f.term))
-    }
-
-    /// Index of the last entry that ends at or before `position`.
-    pub(crate) fn index_below(
-        &self,
-        position: u64,
-        read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
-    ) -> Result<u64, StoreError> {
-        let (at, first, next) = {
-            let mut inner = self.inner.lock();
-            if let Some(last) = inner.recent.back()
-                && last.end() <= position
-            {
-                return Ok(last.index);
-            }
-            if inner.recent.front().is_some_and(|f| f.end() <= position) {
-                let n = inner.recent.partition_point(|f| f.end() <= position);
-                return Ok(inner.recent[n - 1].index);
-            }
-            let at = inner.segments.partition_point(|s| s.base_offset < position);
-            let Some(at) = at.checked_sub(1) else {
-                return Ok(inner.last_compacted.index);
-            };
-            self.loaded(&mut inner, at, None)?;
-            let segment = &inner.segments[at];
-            let offsets = segment.offsets.as_deref().unwrap_or_default();
-            let begun = offsets.partition_point(|o| segment.base_offset + u64::from(*o) < position);
-            let next = segment.first.index + begun as u64;
-            let last = offsets[..begun]
-                .last()
-                .map(|o| segment.base_offset + u64::from(*o));
-            (last, segment.first.index, next)
-        };
-        // The last entry that starts before `position` may end after it.
-        match at {
-            None => Ok(first - 1),
-            Some(at) => {
-                let ends = read(at)?.is_some_and(|f| f.end() <= position);
-                Ok(if ends { next - 1 } else { next - 2 })
-            }
-        }
     }
 
     /// Saves that the oldest segment is about to be deleted. Returns false if it must stay because

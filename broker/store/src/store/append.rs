@@ -256,7 +256,7 @@ impl MessageStore {
         // them.
         self.check_capacity(state.tail.position, total + largest + END_FILE_MIN_BLANK)?;
         if let (Some(frames), Some(term)) = (&self.frames, state.leader_term) {
-            self.run_frame_append_hook(frames, state, term, RaftFrameHeader::RECORDS, total)?;
+            self.run_frame_append_hook(frames, state, term, total)?;
         }
         // Timestamps should not decrease, because searches by time rely on it. But if the clock was
         // far ahead and is corrected, use the new time, or delayed messages would be delivered much

@@ -60,15 +60,6 @@ impl MessageStore {
         self.table()?.term(index, |at| self.header_at(at))
     }
 
-    /// Index of the last entry that ends at or below `position`.
-    ///
-    /// # Errors
-    ///
-    /// If the store has no Raft log or a frame header cannot be read.
-    pub fn entry_below(&self, position: u64) -> Result<u64, StoreError> {
-        self.table()?.index_below(position, |at| self.header_at(at))
-    }
-
     /// End position of an entry. For the entry before the first one, it is the start of the log.
     ///
     /// # Errors
@@ -202,7 +193,6 @@ impl MessageStore {
         table: &RaftFrameIndex,
         state: &CommitLogAppendState,
         term: u64,
-        kind: u32,
         total: u64,
     ) -> Result<(), PutError> {
         let Some(stamp) = self.frame_append_hook.get() else {
@@ -216,7 +206,6 @@ impl MessageStore {
         let fits = total + END_FILE_MIN_BLANK <= state.segment_end - end;
         stamp.stamp(
             entry,
-            kind,
             if fits { end } else { state.segment_end },
             total as u32,
         )
@@ -291,27 +280,6 @@ impl MessageStore {
             && self
                 .check_log_capacity(self.appended_offset(), 2 * bytes + END_FILE_MIN_BLANK)
                 .is_ok()
-    }
-
-    /// Appends an entry without messages on behalf of the leader's broker. Like entries of
-    /// `append`, it needs an open gate and is stamped. Call [`MessageStore::drive`] afterwards.
-    ///
-    /// # Errors
-    ///
-    /// If the gate is closed, the store is unwritable or busy, or the entry is rejected.
-    pub fn append_counted(&self, kind: u32, body: &[u8]) -> Result<RaftFrameHeader, PutError> {
-        self.check_writable(DiskReservePriority::Essential, || body.len())?;
-        let table = self.table().map_err(|_| PutError::NotLeader)?;
-        let total = self.fits(FRAME_HEADER + body.len())?;
-        let mut state = self.append.lock();
-        let term = state.leader_term.ok_or(PutError::NotLeader)?;
-        self.check_capacity(state.tail.position, 2 * total + END_FILE_MIN_BLANK)?;
-        self.run_frame_append_hook(table, &state, term, kind, total)?;
-        self.roll(&mut state, total);
-        let frame = self.push_frame(table, &mut state, term, kind, body);
-        self.appended_offset
-            .store(state.tail.position, Ordering::Release);
-        Ok(frame)
     }
 
     /// Appends a frame that was received from the leader, at the same position as in the leader's

@@ -12,8 +12,6 @@ use store::{
 use crate::common::*;
 
 const OWN: u32 = 1;
-/// Another kind of entry without messages.
-const TABLES: u32 = 3;
 
 fn framed(root: &Path) -> StoreConfig {
     let mut config = small(root);
@@ -320,8 +318,6 @@ fn the_table_of_entries_is_built_from_the_log_when_its_files_are_missing_or_wron
         assert_eq!(frames(&store), all);
         for frame in &all {
             assert_eq!(store.entry_term(frame.index).unwrap(), Some(frame.term));
-            assert_eq!(store.entry_below(frame.end()).unwrap(), frame.index);
-            assert_eq!(store.entry_below(frame.end() - 1).unwrap(), frame.index - 1);
         }
         assert_eq!(store.entry_term(0).unwrap(), Some(0));
         assert_eq!(store.entry_term(all.len() as u64 + 1).unwrap(), None);
@@ -400,36 +396,6 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     let store = MessageStore::open(config, rounds).unwrap();
     assert_eq!(store.compacted_entry(), compacted);
     assert_eq!(frames(&store), before[compacted.index as usize..]);
-}
-
-#[test]
-fn an_entry_without_records_goes_the_way_of_batches_and_is_shown_as_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let other = tempfile::tempdir().unwrap();
-    let store = open(framed(dir.path()));
-    let follower = open(framed(other.path()));
-    assert_eq!(
-        store.append_counted(TABLES, b"{}"),
-        Err(PutError::NotLeader)
-    );
-    lead(&store, 1);
-    put(&store, "t", 0, b"before");
-    let entry = store.append_counted(TABLES, b"{\"a\":1}").unwrap();
-    put(&store, "t", 0, b"behind");
-    assert_eq!((entry.index, entry.term, entry.kind), (3, 1, TABLES));
-    assert_eq!(store.frame(3).unwrap(), Some(entry));
-    commit_all(&store);
-    copy(&store, &follower);
-    commit_all(&follower);
-    for store in [&store, &follower] {
-        assert_eq!(store.max_offset("t", 0), 2);
-        assert_eq!(store.confirm_offset(), store.written_offset());
-    }
-    store.close_gate();
-    assert_eq!(
-        store.append_counted(TABLES, b"{}"),
-        Err(PutError::NotLeader)
-    );
 }
 
 #[test]

@@ -119,7 +119,6 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             let cut = store.log.entry(first).map(|d| d.phy_offset);
             store.log.truncate_from(first)?;
             store.membership_indices.split_off(&first);
-            store.metadata_indices.split_off(&first);
             for record in &mut self.unpersisted_readies {
                 record.1 = record.1.min(first - 1);
             }
@@ -137,9 +136,6 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 match self.proposed.pop_front() {
                     Some(frame) if frame.index == entry.index && frame.term == entry.term => {
                         store.log.adopt(&frame)?;
-                        if frame.kind == RaftEntryKind::Tables {
-                            store.metadata_indices.insert(frame.index);
-                        }
                     }
                     Some(_) => {
                         return Err(RaftMemberError::State("an entry is not the frame it was"));
@@ -166,11 +162,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 continue;
             }
             store.log.append(d, frame)?;
-            match d.kind {
-                RaftEntryKind::Change => store.membership_indices.insert(d.index),
-                RaftEntryKind::Tables => store.metadata_indices.insert(d.index),
-                RaftEntryKind::Records | RaftEntryKind::Empty => false,
-            };
+            if d.kind == RaftEntryKind::Change {
+                store.membership_indices.insert(d.index);
+            }
         }
         debug_assert_eq!(
             entries.last().map(|e| e.index),

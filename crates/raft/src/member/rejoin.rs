@@ -218,15 +218,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let store = self.raw.mut_store();
         store.log.reset(snapshot.base)?;
         store.membership_indices.clear();
-        store.metadata_indices.clear();
         store.hard_state.memberships = vec![(snapshot.base.index, snapshot.membership.clone())];
         store.hard_state.commit = snapshot.base.index;
         if let Some(cut) = cut {
             self.report_truncation(cut);
         }
         self.knows_log_base = true;
-        self.out.metadata_indices.clear();
-        self.out.reset_to_index = Some(snapshot.base.index);
+        self.out.is_log_reset = true;
         self.out.membership = Some(snapshot.membership.clone());
         self.save()
     }

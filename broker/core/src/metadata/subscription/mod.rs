@@ -7,14 +7,11 @@ use std::sync::Arc;
 use protocol::body::{DataVersion, SubscriptionGroupConfig, SubscriptionGroupWrapper};
 use protocol::json;
 use runtime::sync::RwLock;
-use store::Clock;
+use store::{Clock, PutError};
 
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::committer::{
-    DeletedSubscriptionGroup, MetadataChangeBatch, MetadataCommitError, MetadataCommitter,
-    SubscriptionGroupRow,
-};
+use crate::metadata::changes::{MetadataChange, SubscriptionGroupRow, UnloggedMetadataChanges};
 
 /// Groups that exist on every broker (upstream `SubscriptionGroupManager.init`).
 const SYSTEM_GROUPS: [&str; 8] = [
@@ -42,7 +39,7 @@ pub struct SubscriptionGroupManager {
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     inner: Arc<RwLock<SubscriptionGroupTables>>,
-    committer: Arc<dyn MetadataCommitter>,
+    unlogged: Arc<UnloggedMetadataChanges>,
     /// Whether groups that begin with `%LMQ%` exist without a row (`enableLmq`).
     serves_light_queues: bool,
 }
@@ -60,13 +57,9 @@ impl SubscriptionGroupManager {
         path: PathBuf,
         config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        committer: Arc<dyn MetadataCommitter>,
+        unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<SubscriptionGroupWrapper> = if committer.starts_empty() {
-            None
-        } else {
-            config_file::read(&path)?
-        };
+        let stored: Option<SubscriptionGroupWrapper> = config_file::read(&path)?;
         let mut tables = SubscriptionGroupTables::from(stored.unwrap_or_default());
         tables.add_system_groups();
         Ok(Self {
@@ -74,7 +67,7 @@ impl SubscriptionGroupManager {
             config_writer,
             clock,
             inner: Arc::new(RwLock::new(tables)),
-            committer,
+            unlogged,
             serves_light_queues: false,
         })
     }
@@ -118,8 +111,8 @@ impl SubscriptionGroupManager {
             return None;
         }
         let config = Arc::new(SubscriptionGroupConfig::new(group));
-        let change = MetadataChangeBatch::of_groups([inner.row(&config)]);
-        if let Err(error) = self.committer.propose(change) {
+        let change = MetadataChange::Groups(vec![inner.row(&config)]);
+        if let Err(error) = self.unlogged.push(change) {
             tracing::debug!(group, %error, "the consumer group is not created here");
             return Some(config);
         }
@@ -133,12 +126,11 @@ impl SubscriptionGroupManager {
     pub fn update(
         &self,
         configs: impl IntoIterator<Item = SubscriptionGroupConfig>,
-    ) -> Result<(), MetadataCommitError> {
+    ) -> Result<(), PutError> {
         let configs: Vec<SubscriptionGroupConfig> = configs.into_iter().collect();
         let mut inner = self.inner.write();
         let rows = configs.iter().map(|config| inner.row(config));
-        self.committer
-            .propose(MetadataChangeBatch::of_groups(rows))?;
+        self.unlogged.push(MetadataChange::Groups(rows.collect()))?;
         for config in configs {
             tracing::info!(
                 group = config.group_name,
@@ -153,30 +145,31 @@ impl SubscriptionGroupManager {
         Ok(())
     }
 
-    /// Shows changes that were committed by another leader.
-    pub fn apply_committed(&self, changes: &[MetadataChangeBatch]) {
-        if !changes.iter().any(MetadataChangeBatch::touches_groups) {
+    /// Shows changes from the log. `None` stands for a deletion.
+    pub(crate) fn apply_logged(&self, changes: BTreeMap<String, Option<SubscriptionGroupRow>>) {
+        if changes.is_empty() {
             return;
         }
         let mut inner = self.inner.write();
-        for changes in changes {
-            changes.groups.iter().for_each(|group| inner.put(group));
-            for group in &changes.deleted_groups {
-                inner.remove(&group.name);
+        for (name, row) in changes {
+            match row {
+                Some(row) => inner.put(&row),
+                None => {
+                    inner.remove(&name);
+                }
             }
         }
         self.changed(&mut inner);
     }
 
-    /// Replaces the tables by the groups that `shown` returns. It is called under the lock of the
-    /// tables.
-    pub fn restore(&self, shown: impl FnOnce() -> Vec<SubscriptionGroupRow>) {
+    /// Replaces the tables. Missing system groups are added.
+    pub(crate) fn replace(&self, rows: Vec<SubscriptionGroupRow>) {
         let mut inner = self.inner.write();
         let mut tables = SubscriptionGroupTables {
             data_version: inner.data_version,
             ..SubscriptionGroupTables::default()
         };
-        shown().iter().for_each(|group| tables.put(group));
+        rows.iter().for_each(|group| tables.put(group));
         tables.add_system_groups();
         *inner = tables;
         self.changed(&mut inner);
@@ -190,20 +183,6 @@ impl SubscriptionGroupManager {
         let mut rows: Vec<_> = rows.filter(|row| !is_as_made(row)).collect();
         rows.sort_unstable_by(|a, b| a.config.group_name.cmp(&b.config.group_name));
         rows
-    }
-
-    /// The text of the file for these groups and this broker's system groups.
-    pub fn encode_file<'a>(
-        &self,
-        agreed: impl Iterator<Item = &'a SubscriptionGroupRow>,
-    ) -> String {
-        let mut tables = SubscriptionGroupTables {
-            data_version: self.inner.read().data_version,
-            ..SubscriptionGroupTables::default()
-        };
-        agreed.for_each(|group| tables.put(group));
-        tables.add_system_groups();
-        json::to_string_pretty(&tables.wrapper())
     }
 
     /// Replaces the tables by the master's (201), except system groups that exist only on this
@@ -241,16 +220,13 @@ impl SubscriptionGroupManager {
         self.changed(&mut inner);
     }
 
-    /// Deletes a group's settings. Returns false if the group does not exist. `offsets`: every
-    /// member of a dledger group also deletes the consumer offsets.
-    pub fn delete(&self, group: &str, offsets: bool) -> Result<bool, MetadataCommitError> {
+    /// Deletes a group's settings. Returns false if the group does not exist. `offsets`: its record
+    /// also deletes the consumer offsets.
+    pub(crate) fn delete(&self, group: &str, offsets: bool) -> Result<bool, PutError> {
         let mut inner = self.inner.write();
-        self.committer.propose(MetadataChangeBatch {
-            deleted_groups: vec![DeletedSubscriptionGroup {
-                name: group.to_owned(),
-                deletes_offsets: offsets,
-            }],
-            ..MetadataChangeBatch::default()
+        self.unlogged.push(MetadataChange::GroupDeleted {
+            group: group.to_owned(),
+            offsets,
         })?;
         let removed = inner.remove(group);
         if removed {
@@ -285,7 +261,7 @@ impl SubscriptionGroupManager {
         topic: &str,
         bit: u32,
         forbidden: bool,
-    ) -> Result<(), MetadataCommitError> {
+    ) -> Result<(), PutError> {
         let mut inner = self.inner.write();
         let mut row = inner.row(config);
         let bits = row.forbidden.get(topic).copied().unwrap_or(0);
@@ -302,8 +278,8 @@ impl SubscriptionGroupManager {
         } else {
             row.forbidden.insert(topic.to_owned(), changed);
         }
-        self.committer
-            .propose(MetadataChangeBatch::of_groups([row.clone()]))?;
+        self.unlogged
+            .push(MetadataChange::Groups(vec![row.clone()]))?;
         tracing::info!(
             group = config.group_name,
             topic,
@@ -336,9 +312,6 @@ impl SubscriptionGroupManager {
     }
 
     fn save(&self) {
-        if self.committer.is_shared() {
-            return;
-        }
         // Encoding a large table takes long, and many groups may be created at once. So it is done
         // later and without the lock.
         let inner = Arc::clone(&self.inner);
@@ -458,7 +431,6 @@ pub fn validate_group(group: &str) -> Result<(), InvalidGroupName> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::committer::LocalMetadataCommitter;
 
     fn manager(directory: &std::path::Path) -> SubscriptionGroupManager {
         let config_writer = Arc::new(ConfigFileWriter::start().unwrap());
@@ -466,7 +438,7 @@ mod tests {
             directory.join("subscriptionGroup.json"),
             Arc::clone(&config_writer),
             Arc::new(store::SystemClock),
-            Arc::new(LocalMetadataCommitter::new(config_writer)),
+            Arc::default(),
         )
         .unwrap()
     }

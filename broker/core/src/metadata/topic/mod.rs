@@ -17,14 +17,14 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use config::broker::{BrokerConfig, MAX_QUEUES_PER_TOPIC};
-use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
+use protocol::body::{DataVersion, TopicConfig};
 use protocol::constants::{AUTO_CREATE_TOPIC_KEY_TOPIC, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::placement::{OrderQueues, is_placed};
 use protocol::quota::Quota;
 use protocol::static_topic::QueueMappingError;
 use protocol::{json, lite};
 use runtime::sync::{Mutex, RwLock};
-use store::{Clock, ConsumeQueue, MessageStore};
+use store::{Clock, ConsumeQueue, MessageStore, PutError};
 
 pub use self::name::{InvalidTopicName, MAX_RETRY_TOPIC_BYTES, MAX_TOPIC_BYTES, validate_name};
 use self::placement::{OrderTopicQueueLayout, PlacementSyncRounds};
@@ -32,7 +32,7 @@ pub use self::table::TopicTable;
 use self::table::{TopicsByName, TopicsFile};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
-use crate::metadata::committer::{MetadataChangeBatch, MetadataCommitError, MetadataCommitter};
+use crate::metadata::changes::{MetadataChange, UnloggedMetadataChanges};
 use crate::node::registrar::NamesrvRegistrar;
 use crate::node::stats::{BrokerStatsManager, ConsumerGroupGetStats, TopicStats};
 use crate::quota::{QuotaLimiter, QuotaScope, RequestQuotas};
@@ -311,7 +311,7 @@ pub struct TopicConfigManager {
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     registrar: NamesrvRegistrar,
-    committer: Arc<dyn MetadataCommitter>,
+    unlogged: Arc<UnloggedMetadataChanges>,
     /// The rounds that keep each [`OrderTopicQueueLayout`] up to date.
     pub placement_rounds: PlacementSyncRounds,
 }
@@ -324,13 +324,9 @@ impl TopicConfigManager {
         config_writer: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
         registrar: NamesrvRegistrar,
-        committer: Arc<dyn MetadataCommitter>,
+        unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<TopicsFile> = if committer.starts_empty() {
-            None
-        } else {
-            config_file::read(&path)?
-        };
+        let stored: Option<TopicsFile> = config_file::read(&path)?;
         let mut stored = stored.unwrap_or_default();
         mapping_file::take_over(&path, &mut stored.topic_config_table)?;
         let mut topics = TopicsByName::with_capacity(stored.topic_config_table.len());
@@ -370,7 +366,7 @@ impl TopicConfigManager {
             config_writer,
             clock,
             registrar,
-            committer,
+            unlogged,
             placement_rounds: PlacementSyncRounds::default(),
         })
     }
@@ -419,18 +415,15 @@ impl TopicConfigManager {
     }
 
     /// Creates or replaces topics, saves and registers them.
-    pub fn update(
-        &self,
-        configs: impl IntoIterator<Item = TopicConfig>,
-    ) -> Result<(), MetadataCommitError> {
+    pub fn update(&self, configs: impl IntoIterator<Item = TopicConfig>) -> Result<(), PutError> {
         let configs: Vec<TopicConfig> = configs.into_iter().collect();
         if configs.is_empty() {
             return Ok(());
         }
         let names: Vec<String> = configs.iter().map(|c| c.topic_name.clone()).collect();
         let _writing = self.write_lock.lock();
-        self.committer
-            .propose(MetadataChangeBatch::of_topics(configs.iter().cloned()))?;
+        self.unlogged
+            .push(MetadataChange::Topics(configs.clone()))?;
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
         let mut concerns_others = false;
@@ -453,7 +446,7 @@ impl TopicConfigManager {
         &self,
         request: AutoCreateTopicParams<'_>,
         remote: SocketAddr,
-    ) -> Result<Option<Arc<Topic>>, MetadataCommitError> {
+    ) -> Result<Option<Arc<Topic>>, PutError> {
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
         if let Some(topic) = before.get(request.topic) {
@@ -497,7 +490,7 @@ impl TopicConfigManager {
         queues: i32,
         perm: i32,
         unit: bool,
-    ) -> Result<Arc<Topic>, MetadataCommitError> {
+    ) -> Result<Arc<Topic>, PutError> {
         if let Some(topic) = self.get(topic) {
             return Ok(topic);
         }
@@ -580,33 +573,29 @@ impl TopicConfigManager {
         self.store(TopicTable::new(topics, version));
     }
 
-    /// Shows changes that were committed by another leader.
-    pub fn apply_committed(&self, changes: &[MetadataChangeBatch]) {
-        if !changes.iter().any(MetadataChangeBatch::touches_topics) {
+    /// Shows changes from the log. `None` stands for a deletion.
+    pub(crate) fn apply_logged(&self, changes: BTreeMap<String, Option<TopicConfig>>) {
+        if changes.is_empty() {
             return;
         }
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
-        for changes in changes {
-            for config in &changes.topics {
-                let topic = kept_or_new(topics.get(&config.topic_name), config);
-                topics.put(topic);
-            }
-            for name in &changes.deleted_topics {
-                topics.remove(name);
+        for (name, config) in changes {
+            match config {
+                Some(config) => topics.put(kept_or_new(before.get(&name), &config)),
+                None => topics.remove(&name),
             }
         }
         self.publish(&before, topics);
     }
 
-    /// Replaces the table by the topics that `shown` returns. It is called under the lock for
-    /// writers. System topics that are not among them are kept.
-    pub fn restore(&self, shown: impl FnOnce() -> Vec<TopicConfig>) {
+    /// Replaces the table. System topics that are not among the new ones are kept.
+    pub(crate) fn replace(&self, configs: Vec<TopicConfig>) {
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
         let mut topics = TopicsByName::default();
-        for config in shown() {
+        for config in configs {
             topics.put(kept_or_new(before.get(&config.topic_name), &config));
         }
         for topic in self.system_topic_configs(&before) {
@@ -625,7 +614,7 @@ impl TopicConfigManager {
     }
 
     /// All topics except the system topics, which each broker creates itself, by name. They
-    /// include every change that was proposed.
+    /// include all unlogged changes.
     pub fn rows(&self) -> Vec<TopicConfig> {
         drop(self.write_lock.lock());
         let table = self.table.load_full();
@@ -636,30 +625,11 @@ impl TopicConfigManager {
             .collect()
     }
 
-    /// The text of the file for these topics and this broker's system topics.
-    pub fn encode_file<'a>(&self, agreed: impl Iterator<Item = &'a TopicConfig>) -> String {
-        let table = self.table.load();
-        let own = self.system_topic_configs(&table).map(|t| t.config.clone());
-        let wrapper = TopicConfigSerializeWrapper {
-            data_version: table.version,
-            topic_config_table: own
-                .chain(agreed.cloned())
-                .map(|config| (config.topic_name.clone(), config))
-                .collect(),
-            ..TopicConfigSerializeWrapper::default()
-        };
-        config_file::with_checksum(&json::to_string_pretty(&wrapper))
-    }
-
-    /// Removes a topic from the table. Returns false if it does not exist. The caller deletes its
-    /// queues.
-    pub fn delete(&self, topic: &str) -> Result<bool, MetadataCommitError> {
+    /// Removes a topic from the table. Returns false if it does not exist. The state log appends
+    /// the record, and ends the deletion.
+    pub(crate) fn delete(&self, topic: &str) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
-        // In a dledger group, every member deletes the topic's data when this change is committed.
-        self.committer.propose(MetadataChangeBatch {
-            deleted_topics: vec![topic.to_owned()],
-            ..MetadataChangeBatch::default()
-        })?;
+        self.unlogged.begin_topic_deletion(topic)?;
         let before = self.table.load_full();
         let Some(deleted) = before.get(topic) else {
             return Ok(false);
@@ -697,9 +667,7 @@ impl TopicConfigManager {
         }
         let names: Vec<&str> = changed.iter().map(|c| c.topic_name.as_str()).collect();
         // If this is refused, the next registration tries again.
-        let proposed = self
-            .committer
-            .propose(MetadataChangeBatch::of_topics(changed.iter().cloned()));
+        let proposed = self.unlogged.push(MetadataChange::Topics(changed.clone()));
         tracing::info!(?names, ?proposed, "order flags follow the name servers");
         if proposed.is_ok() {
             self.publish(&before, topics);
@@ -747,9 +715,9 @@ impl TopicConfigManager {
         &self,
         before: &Arc<TopicTable>,
         config: TopicConfig,
-    ) -> Result<Arc<Topic>, MetadataCommitError> {
-        self.committer
-            .propose(MetadataChangeBatch::of_topics([config.clone()]))?;
+    ) -> Result<Arc<Topic>, PutError> {
+        self.unlogged
+            .push(MetadataChange::Topics(vec![config.clone()]))?;
         let name = config.topic_name.clone();
         let topic = Arc::new(Topic::new(config, None));
         let mut topics = before.topics.clone();
@@ -772,9 +740,6 @@ impl TopicConfigManager {
     }
 
     fn save(&self, table: Arc<TopicTable>) {
-        if self.committer.is_shared() {
-            return;
-        }
         let is_needed = table.has_static_topics();
         if self
             .saves_queue_mappings
@@ -950,7 +915,6 @@ mod tests {
     use store::SystemClock;
 
     use super::*;
-    use crate::metadata::committer::LocalMetadataCommitter;
 
     struct TopicManagerFixture {
         directory: tempfile::TempDir,
@@ -986,7 +950,7 @@ mod tests {
                 Arc::clone(&self.config_writer),
                 clock,
                 self.registrar.clone(),
-                Arc::new(LocalMetadataCommitter::new(Arc::clone(&self.config_writer))),
+                Arc::default(),
             )
             .unwrap()
         }

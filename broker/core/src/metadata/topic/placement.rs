@@ -10,10 +10,11 @@ use std::sync::{Arc, OnceLock};
 use protocol::body::TopicConfig;
 use protocol::constants::{ORDER_PLACEMENT, PLACEMENT_CLUSTER};
 use protocol::placement::{ORDER_QUEUES, OrderQueues, is_placed};
+use store::PutError;
 use tokio::sync::{Notify, watch};
 
 use super::{Topic, TopicConfigManager};
-use crate::metadata::committer::{MetadataChangeBatch, MetadataCommitError};
+use crate::metadata::changes::MetadataChange;
 
 /// The attribute with the name of the broker group that has written [`ORDER_QUEUES`]. The default
 /// name is that of the host, so a store can come back under another one.
@@ -154,7 +155,7 @@ impl TopicConfigManager {
         &self,
         own: &str,
         next: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderQueues>,
-    ) -> Result<bool, MetadataCommitError> {
+    ) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
         let changed = |topic: &Topic| {
@@ -174,8 +175,8 @@ impl TopicConfigManager {
             return Ok(false);
         }
         let configs = changed.iter().map(|topic| topic.config.clone());
-        self.committer
-            .propose(MetadataChangeBatch::of_topics(configs))?;
+        self.unlogged
+            .push(MetadataChange::Topics(configs.collect()))?;
         let mut topics = before.topics.clone();
         for topic in changed {
             topics.put(Arc::new(topic));

@@ -1,0 +1,123 @@
+//! Changes of topics, consumer groups and users on their way into the [state log](crate::state_log).
+
+use std::collections::BTreeMap;
+
+use protocol::body::{DataVersion, SubscriptionGroupConfig, TopicConfig};
+use protocol::json;
+use runtime::sync::Mutex;
+use serde::{Deserialize, Serialize};
+use store::PutError;
+
+use crate::access::users::User;
+
+/// Largest topic, group or user in JSON. Every snapshot of the state log must be able to hold it.
+const MAX_ROW_BYTES: u64 = 1 << 20;
+
+/// A consumer group: its settings, and for each topic what a 5.x tool has forbidden (353).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SubscriptionGroupRow {
+    /// The settings.
+    pub config: SubscriptionGroupConfig,
+    /// Forbidden operations as bits, by topic.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub forbidden: BTreeMap<String, i32>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct UserChanges {
+    /// The version of the table with these changes.
+    pub(crate) version: DataVersion,
+    /// Created or changed users.
+    pub(crate) users: Vec<User>,
+    pub(crate) deleted: Vec<String>,
+}
+
+/// Has complete rows and never a difference, so it may be applied twice.
+#[derive(Clone, Debug)]
+pub(crate) enum MetadataChange {
+    Topics(Vec<TopicConfig>),
+    Groups(Vec<SubscriptionGroupRow>),
+    GroupDeleted { group: String, offsets: bool },
+    Users(UserChanges),
+}
+
+/// Size of a row in JSON.
+pub fn json_size(row: &impl Serialize) -> u64 {
+    json::to_string(row).len() as u64
+}
+
+/// The changes that a master shows, and that its state log has not appended yet.
+#[derive(Default)]
+pub struct UnloggedMetadataChanges(Mutex<MetadataChangeQueue>);
+
+#[derive(Default)]
+struct MetadataChangeQueue {
+    changes: Vec<MetadataChange>,
+    /// A name occurs once for each request that deletes it.
+    topics_being_deleted: Vec<String>,
+    is_replica: bool,
+}
+
+impl UnloggedMetadataChanges {
+    /// Sets whether the broker is master. Otherwise its tables are copies, and changes are refused.
+    pub(crate) fn set_role(&self, master: bool) {
+        self.0.lock().is_replica = !master;
+    }
+
+    /// Accepts a change. The caller holds the lock of its table, and shows the change before it
+    /// releases the lock.
+    pub(crate) fn push(&self, change: MetadataChange) -> Result<(), PutError> {
+        let largest = match &change {
+            MetadataChange::Topics(topics) => topics.iter().map(json_size).max(),
+            MetadataChange::Groups(groups) => groups.iter().map(json_size).max(),
+            MetadataChange::Users(changes) => changes.users.iter().map(json_size).max(),
+            MetadataChange::GroupDeleted { group, .. } => Some(json_size(group)),
+        };
+        let mut queue = self.0.lock();
+        if queue.is_replica {
+            return Err(PutError::NotLeader);
+        }
+        if let Some(size) = largest.filter(|size| *size > MAX_ROW_BYTES) {
+            let (size, limit) = (size as usize, MAX_ROW_BYTES as usize);
+            return Err(PutError::MessageTooLarge { size, limit });
+        }
+        let is_being_deleted = |t: &TopicConfig| queue.topics_being_deleted.contains(&t.topic_name);
+        if matches!(&change, MetadataChange::Topics(topics) if topics.iter().any(is_being_deleted))
+        {
+            return Err(PutError::Busy("the topic is being deleted"));
+        }
+        queue.changes.push(change);
+        Ok(())
+    }
+
+    /// Refuses a new topic of this name until [`Self::end_topic_deletion`], because it would get
+    /// the queues of the old one.
+    pub(crate) fn begin_topic_deletion(&self, topic: &str) -> Result<(), PutError> {
+        let mut queue = self.0.lock();
+        if queue.is_replica {
+            return Err(PutError::NotLeader);
+        }
+        queue.topics_being_deleted.push(topic.to_owned());
+        Ok(())
+    }
+
+    pub(crate) fn end_topic_deletion(&self, topic: &str) {
+        let topics = &mut self.0.lock().topics_being_deleted;
+        if let Some(index) = topics.iter().position(|name| name == topic) {
+            topics.swap_remove(index);
+        }
+    }
+
+    /// The changes, in their order.
+    pub(crate) fn to_vec(&self) -> Vec<MetadataChange> {
+        self.0.lock().changes.clone()
+    }
+
+    pub(crate) fn remove_first(&self, count: usize) {
+        self.0.lock().changes.drain(..count);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.lock().changes.len()
+    }
+}

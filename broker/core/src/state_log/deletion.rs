@@ -1,0 +1,148 @@
+//! Deletes topics and consumer groups, on the master.
+//!
+//! An election can take a deletion back. So the queues of a topic stay until its record is
+//! confirmed. Meanwhile they take no messages, and the topic cannot be created again.
+
+use std::collections::BTreeMap;
+
+use protocol::lite::parse_queue_name;
+use store::{DiskReservePriority, PutError, StoreError};
+
+use super::record::StateLogRow;
+use super::{StateLog, StateLogInner};
+
+/// A deleted topic that still has its queues.
+pub(super) struct PendingTopicDeletion {
+    topic: String,
+    phy_offset: u64,
+    /// `None` while the deletion is left to the next snapshot.
+    pub(super) end_phy_offset: Option<u64>,
+}
+
+impl StateLogInner {
+    /// Whether this topic or light queue is deleted, although the store still has it.
+    pub(super) fn is_being_deleted(&self, name: &str) -> bool {
+        self.pending_deletions.iter().any(|deletion| {
+            deletion.topic == parse_queue_name(name).map_or(name, |(parent, _)| parent)
+        })
+    }
+}
+
+impl StateLog {
+    /// Ends a topic with its offsets, request modes and waiting messages. `end_consumption` runs
+    /// when requests no longer find the topic, and before the record is appended. The queues are
+    /// left to [`Self::remove_deleted_queues`].
+    ///
+    /// # Errors
+    ///
+    /// If this broker is not the writer, or the log has no room. The topic stays then.
+    pub(crate) fn delete_topic(
+        &self,
+        topic: &str,
+        end_consumption: impl FnOnce(),
+    ) -> Result<(), PutError> {
+        let metadata = self.metadata.get().ok_or(PutError::NotLeader)?;
+        self.prepare_deletion(&mut self.inner.lock())?;
+        metadata.topics.delete(topic)?;
+        end_consumption();
+        let mut inner = self.inner.lock();
+        // No message of the old topic may follow the record.
+        self.store.set_topic_blocked(topic, true);
+        let row = StateLogRow::TopicDeleted {
+            topic: topic.to_owned(),
+            position: None,
+        };
+        let position = self.write_or_defer(&mut inner, row);
+        if position.is_none() && !self.is_writer() {
+            // The role or the lease has ended meanwhile, so no snapshot will have it.
+            self.unblock(topic);
+            self.discard_unlogged();
+            return Err(PutError::NotLeader);
+        }
+        if metadata.topics.table().get(topic).is_some() {
+            // The role has ended and begun again meanwhile.
+            let deletion = BTreeMap::from([(topic.to_owned(), None)]);
+            metadata.topics.apply_logged(deletion);
+        }
+        let end = self.store.appended_offset();
+        let deletion = PendingTopicDeletion {
+            topic: topic.to_owned(),
+            phy_offset: position.unwrap_or(end),
+            end_phy_offset: position.map(|_| end),
+        };
+        self.forget_topic(topic, deletion.phy_offset);
+        inner.metadata_end_offset = Some(end);
+        inner.pending_deletions.push(deletion);
+        Ok(())
+    }
+
+    /// Deletes a consumer group and its request modes, and its offsets if `offsets` is set.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::delete_topic`].
+    pub(crate) fn delete_group(&self, group: &str, offsets: bool) -> Result<(), PutError> {
+        let metadata = self.metadata.get().ok_or(PutError::NotLeader)?;
+        let mut inner = self.inner.lock();
+        self.prepare_deletion(&mut inner)?;
+        metadata.groups.delete(group, offsets)?;
+        inner.needs_snapshot |= self.write_rows(&mut inner, Vec::new()).is_err();
+        self.forget_group(group, offsets);
+        Ok(())
+    }
+
+    fn prepare_deletion(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
+        if !self.is_writer() {
+            return Err(PutError::NotLeader);
+        }
+        (self.store).check_writable(DiskReservePriority::Essential, || 0)?;
+        self.prepare_append(inner)
+    }
+
+    /// Removes the queues of the topics whose deletion is confirmed.
+    ///
+    /// # Errors
+    ///
+    /// If queues cannot be removed. The next [`Self::tick`] tries again.
+    pub fn remove_deleted_queues(&self) -> Result<(), StoreError> {
+        self.finish_deletions(&mut self.inner.lock())
+    }
+
+    pub(super) fn finish_deletions(&self, inner: &mut StateLogInner) -> Result<(), StoreError> {
+        // After a power cut, only the record tells a former master that the queues are gone.
+        let safe_until = self.store.flushed_offset().min(self.store.confirm_offset());
+        let mut result = Ok(());
+        // Checked after the offsets were read: the next master may confirm other records there.
+        if self.is_writer() {
+            inner.pending_deletions.retain(|deletion| {
+                if deletion.end_phy_offset.is_none_or(|end| end > safe_until) {
+                    self.store.request_flush();
+                    return true;
+                }
+                self.note_deleted_queues(deletion.phy_offset);
+                if let Err(error) = self.store.delete_topic(&deletion.topic) {
+                    result = Err(error);
+                    return true;
+                }
+                self.unblock(&deletion.topic);
+                false
+            });
+        }
+        result
+    }
+
+    /// On a former writer: leaves the pending deletions to the records that its log keeps.
+    pub(super) fn abandon_deletions(&self, inner: &mut StateLogInner) {
+        for deletion in inner.pending_deletions.drain(..) {
+            self.topic_deletion_offsets.write().remove(&deletion.topic);
+            self.unblock(&deletion.topic);
+        }
+    }
+
+    fn unblock(&self, topic: &str) {
+        self.store.set_topic_blocked(topic, false);
+        if let Some(metadata) = self.metadata.get() {
+            metadata.unlogged.end_topic_deletion(topic);
+        }
+    }
+}
