@@ -111,6 +111,9 @@ pub enum BrokerStartError {
     /// The files with accounts cannot be used.
     #[error(transparent)]
     Acl(#[from] plain::PlainAclError),
+    /// [`export_metadata`] cannot write a file.
+    #[error("some files in config could not be written")]
+    Export,
     /// A thread cannot be started.
     #[error("cannot start a thread")]
     Thread(#[source] io::Error),
@@ -535,6 +538,32 @@ impl std::fmt::Debug for Broker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.state.fmt(f)
     }
+}
+
+/// Recovers the store of a stopped broker, and writes the JSON files in `config` from its state
+/// log. Opens no port. Blocks, and needs the context of a runtime.
+///
+/// # Errors
+///
+/// As a start, or if a file cannot be written.
+pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStartError> {
+    let access = (settings.tls()?, None);
+    let address = SocketAddr::new(settings.bind_address, settings.raw.listen_port);
+    let clock = Arc::new(SystemClock);
+    let store = MessageStore::open(store_config(&settings, &settings.raw), clock.clone())?;
+    let export = || {
+        let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
+        recorded.map_err(BrokerStartError::ReplicaStateFiles)?;
+        let (state, _) = build(settings, access, clock, Arc::clone(&store), address, 0)?;
+        state.metadata.topics.persist();
+        state.metadata.groups.persist();
+        crate::state_log::export(&state);
+        let is_written = state.metadata.config_writer.flush();
+        is_written.then_some(()).ok_or(BrokerStartError::Export)
+    };
+    let result = export();
+    store.shutdown();
+    result
 }
 
 /// Makes a master that need not ask anybody lead, and starts the services.

@@ -16,7 +16,7 @@ use config::jvm_args::{self, LauncherArgs};
 use config::system_properties::{ACL_PATHS, DISK_RATIOS, JvmSystemProperties, NAMESRV_DOMAIN};
 
 use crate::append::group_commit;
-use crate::broker::Broker;
+use crate::broker::{Broker, export_metadata};
 use crate::proxy_config::{DEFAULT_GRPC_PORT, ProxyConfig};
 
 /// Exit code for wrong options.
@@ -48,6 +48,10 @@ struct BrokerArgs {
     /// Print every key with its type, default and meaning, and exit.
     #[arg(long)]
     keys: bool,
+    /// Write topics, groups and offsets from the log into their JSON files, and exit. Run it before
+    /// Apache's broker gets the store of a broker that was killed.
+    #[arg(long)]
+    export_metadata: bool,
     /// Treat an unknown key as an error.
     #[arg(long)]
     strict: bool,
@@ -268,7 +272,30 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
         }
         return Ok(());
     }
+    if options.export_metadata {
+        return export(settings);
+    }
     runtime(&settings)?.block_on(serve(settings, line.has_proxy))
+}
+
+fn export(settings: BrokerSettings) -> anyhow::Result<()> {
+    ensure!(
+        settings.dledger.is_none(),
+        "--export-metadata does not apply to a dledger member: Apache's broker cannot read its log"
+    );
+    let (root, runtime) = (settings.store_root.clone(), runtime(&settings)?);
+    ensure!(
+        root.is_dir(),
+        "there is no store in {}: name the broker's file with -c",
+        root.display()
+    );
+    let _context = runtime.enter();
+    export_metadata(settings)?;
+    println!(
+        "wrote topics, groups and offsets to {}",
+        root.join("config").display()
+    );
+    Ok(())
 }
 
 /// Configures the allocator, and starts the threads that serve a broker's connections.

@@ -20,6 +20,9 @@ use tokio::time::Instant;
 
 /// Pause after a failed write. A new request for the same file ends it.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Limits how often [`ConfigFileWriter::save_later`] writes a file. Its syncs delay those of the log.
+const MIN_REWRITE_INTERVAL: Duration = Duration::from_millis(100);
+const REWRITE_BYTES_PER_MS: u64 = 2 * 1024;
 /// How a text of [`with_checksum`] begins.
 const CHECKSUM_PREFIX: &str = "{\"checksum\":";
 
@@ -183,9 +186,27 @@ struct ConfigWriterState {
     pending: BTreeMap<PathBuf, ConfigFileContent>,
     /// The files whose last write has failed.
     log_throttles: BTreeMap<PathBuf, LogThrottle>,
+    /// When each file of [`ConfigFileWriter::save_later`] may be written again.
+    next_write_at: BTreeMap<PathBuf, Instant>,
+    flush_waiters: usize,
     writing: bool,
     failed: bool,
     stopped: bool,
+}
+
+impl ConfigWriterState {
+    /// The requested file that is due first, and the time until then.
+    fn next_due(&self) -> Option<(Duration, &PathBuf)> {
+        let now = Instant::now();
+        let delay = |path| {
+            let due = self
+                .next_write_at
+                .get(path)
+                .filter(|_| self.flush_waiters == 0);
+            due.map_or(Duration::ZERO, |due| due.saturating_duration_since(now))
+        };
+        self.pending.keys().map(|path| (delay(path), path)).min()
+    }
 }
 
 impl ConfigFileWriter {
@@ -220,6 +241,7 @@ impl ConfigFileWriter {
     }
 
     /// The same, but the text is made on the saver's thread, and only if there is no newer request.
+    /// After a write, the next one waits for a time that grows with the file, or for a flush.
     pub fn save_later(&self, path: PathBuf, text: impl FnOnce() -> String + Send + 'static) {
         self.put(path, ConfigFileContent::Later(Box::new(text)));
     }
@@ -234,6 +256,8 @@ impl ConfigFileWriter {
     /// Waits until all requested files are written. Returns false if a write has failed.
     pub fn flush(&self) -> bool {
         let mut state = self.shared.state.lock();
+        state.flush_waiters += 1;
+        self.shared.changed.notify_all();
         while (state.writing || !state.pending.is_empty()) && !state.failed && !state.stopped {
             if self.has_thread {
                 self.shared.changed.wait(&mut state);
@@ -241,6 +265,7 @@ impl ConfigFileWriter {
                 ConfigWriterShared::write_next(&mut state);
             }
         }
+        state.flush_waiters -= 1;
         state.pending.is_empty()
     }
 
@@ -280,18 +305,25 @@ impl ConfigWriterShared {
             }
             if Self::write_next(&mut state) {
                 self.changed.notify_all();
+            } else if let Some((delay, _)) = state.next_due() {
+                self.changed.wait_for(&mut state, delay);
             } else {
                 self.changed.wait(&mut state);
             }
         }
     }
 
-    /// Writes one of the requested files. Returns false if there is none.
+    /// Writes one of the requested files. Returns false if none is due.
     fn write_next(state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
-        let Some((path, text)) = state.pending.pop_first() else {
+        let due = state
+            .next_due()
+            .filter(|(delay, _)| delay.is_zero())
+            .map(|(_, path)| path.clone());
+        let Some((path, text)) = due.and_then(|path| state.pending.remove_entry(&path)) else {
             return false;
         };
         state.writing = true;
+        let is_paced = matches!(text, ConfigFileContent::Later(_));
         let (text, result) = MutexGuard::unlocked(state, || {
             let text = match text {
                 ConfigFileContent::Ready(text) => text,
@@ -301,6 +333,11 @@ impl ConfigWriterShared {
             (text, result)
         });
         state.writing = false;
+        if is_paced {
+            let pause = Duration::from_millis(text.len() as u64 / REWRITE_BYTES_PER_MS);
+            let next = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);
+            state.next_write_at.insert(path.clone(), next);
+        }
         if let Err(error) = result {
             let log_throttle = state.log_throttles.entry(path.clone()).or_default();
             if log_throttle.record_failure(Instant::now(), &error.to_string()) {
@@ -380,6 +417,27 @@ mod tests {
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["1"],
             7
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_file_is_written_again_only_after_a_pause_or_a_flush() {
+        let directory = tempfile::tempdir().unwrap();
+        let (writer, path) = (
+            ConfigFileWriter::without_thread(),
+            directory.path().join("a"),
+        );
+        let save = |text: &'static str| {
+            writer.save_later(path.clone(), || text.repeat(2 << 20));
+            ConfigWriterShared::write_next(&mut writer.shared.state.lock())
+        };
+        assert!(save("1"));
+        tokio::time::advance(Duration::from_millis(900)).await;
+        assert!(!save("2"));
+        tokio::time::advance(Duration::from_millis(200)).await;
+        assert!(save("3"));
+        assert!(!save("4"));
+        assert!(writer.flush());
+        assert_eq!(fs::read(&path).unwrap()[0], b'4');
     }
 
     #[test]

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use harness::{TIMEOUT, eventually, free_port};
+use harness::{RecordingClient, TIMEOUT, eventually, free_port};
 use remoting::client::RemotingClient;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::load::{LoadGenerator, check, message, place, read_all};
 use crate::common::process::BrokerProcess;
@@ -110,4 +112,55 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
         broker = BrokerProcess::start(&conf);
     }
     eventually("all of the delayed", async || arrived().await == DELAYED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
+    let dir = tempfile::tempdir().unwrap();
+    let (conf, address) = conf_in(dir.path(), "ASYNC_FLUSH");
+    let files = ["topics.json", "subscriptionGroup.json"]
+        .map(|name| dir.path().join("store/config").join(name));
+    let read = || {
+        files
+            .each_ref()
+            .map(|file| fs::read_to_string(file).unwrap())
+    };
+    let export = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_mqbroker"));
+        command
+            .args(["--export-metadata", "-c"])
+            .arg(&conf)
+            .output()
+            .unwrap()
+    };
+    let create = async |prefix: &str| {
+        let client = RecordingClient::new(address.parse().unwrap());
+        for name in (0..3).map(|n| format!("{prefix}-{n}")) {
+            client.create_topic(&name, 1).await;
+            client.create_group(&name).await;
+        }
+    };
+    assert!(!export().status.success(), "there is no store");
+    let mut broker = BrokerProcess::start(&conf);
+    create("stopped").await;
+    kill_process(Pid::from_child(&broker.0), Signal::TERM).unwrap();
+    eventually("the broker stops", async || broker.0.try_wait().unwrap()).await;
+    let before = read();
+    before
+        .iter()
+        .for_each(|text| assert!(text.contains("stopped-2")));
+
+    let broker = BrokerProcess::start(&conf);
+    create("killed").await;
+    assert!(!export().status.success(), "the store is in use");
+    broker.kill();
+    // As if the kill had come before the files were written.
+    for (file, text) in files.iter().zip(before) {
+        fs::write(file, text).unwrap();
+    }
+    let exported = export();
+    assert!(exported.status.success(), "{exported:?}");
+    read()
+        .iter()
+        .for_each(|text| assert!(text.contains("killed-2")));
 }

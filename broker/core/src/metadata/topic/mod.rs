@@ -329,7 +329,7 @@ impl TopicConfigManager {
         let stored: Option<TopicsFile> = config_file::read(&path)?;
         let mut stored = stored.unwrap_or_default();
         mapping_file::take_over(&path, &mut stored.topic_config_table)?;
-        let mut topics = TopicsByName::with_capacity(stored.topic_config_table.len());
+        let mut topics = TopicsByName::default();
         for topic in stored.topic_config_table {
             check_attributes(&topic).map_err(|reason| {
                 config_file::ConfigFileError::Unsupported {
@@ -524,7 +524,7 @@ impl TopicConfigManager {
         if before.version == version {
             return false;
         }
-        let mut topics = TopicsByName::with_capacity(configs.len());
+        let mut topics = TopicsByName::default();
         for (name, mut config) in configs {
             // The name is used for a directory.
             if let Err(reason) = validate_name(&name) {
@@ -649,6 +649,11 @@ impl TopicConfigManager {
     pub fn update_order_topics(&self, ordered: &BTreeMap<String, String>) {
         let _writing = self.write_lock.lock();
         let before = self.table.load_full();
+        // This runs after each registration, and mostly finds nothing to change.
+        let listed = || ordered.keys().filter_map(|name| before.get(name));
+        if listed().all(|t| t.config.order) && listed().count() == before.topics.order_topic_count {
+            return;
+        }
         let mut topics = before.topics.clone();
         let mut changed = Vec::new();
         for topic in before.iter() {
@@ -661,9 +666,6 @@ impl TopicConfigManager {
                 changed.push(config.clone());
                 topics.put(Arc::new(Topic::new(config, Some(topic))));
             }
-        }
-        if changed.is_empty() {
-            return;
         }
         let names: Vec<&str> = changed.iter().map(|c| c.topic_name.as_str()).collect();
         // If this is refused, the next registration tries again.
@@ -1115,6 +1117,21 @@ mod tests {
         topics.update_order_topics(&BTreeMap::from([("T".to_owned(), "b:3".to_owned())]));
         assert!(topics.get("T").unwrap().config.order);
         assert!(!topics.get("U").unwrap().config.order);
+        topics.update_order_topics(&BTreeMap::new());
+        assert!(!topics.get("T").unwrap().config.order);
+    }
+
+    #[test]
+    fn a_change_copies_few_of_the_other_topics() {
+        let mut fixture = TopicManagerFixture::new();
+        fixture.config_writer = Arc::new(ConfigFileWriter::without_thread());
+        let topics = fixture.load();
+        let config = |n| TopicConfig::new(format!("T{n}"), 4, 6);
+        topics.update((0..10_000).map(config)).unwrap();
+        let before = topics.snapshot();
+        topics.update([config(0)]).unwrap();
+        let copied = before.iter().filter(|t| Arc::strong_count(t) > 1).count();
+        assert!(copied < 200, "{copied}");
     }
 
     #[test]

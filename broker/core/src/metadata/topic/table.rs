@@ -3,15 +3,18 @@
 use std::borrow::Borrow;
 use std::collections::HashSet;
 use std::fmt;
-use std::hash::{Hash, Hasher};
+use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-use foldhash::fast::RandomState;
+use foldhash::fast::{FixedState, RandomState};
 use protocol::body::{DataVersion, TopicConfig};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Topic;
+
+/// A change copies this many pointers, and the topics of one shard.
+const SHARDS: usize = 128;
 
 /// A topic in a set that is searched by name. The name is stored only once, because there may be
 /// 100,000 topics.
@@ -40,29 +43,42 @@ impl Eq for NameKeyedTopic {}
 
 /// Topics by name. Every send and every pull looks for one, and the standard hash function would
 /// take most of the time.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct TopicsByName {
-    by_name: HashSet<NameKeyedTopic, RandomState>,
+    /// Snapshots share those that have not changed.
+    shards: [Arc<HashSet<NameKeyedTopic, RandomState>>; SHARDS],
     static_topic_count: usize,
+    pub(super) order_topic_count: usize,
+}
+
+impl Default for TopicsByName {
+    fn default() -> Self {
+        let empty = Arc::default();
+        Self {
+            shards: std::array::from_fn(|_| Arc::clone(&empty)),
+            static_topic_count: 0,
+            order_topic_count: 0,
+        }
+    }
+}
+
+fn shard_of(topic: &str) -> usize {
+    FixedState::default().hash_one(topic) as usize % SHARDS
 }
 
 impl TopicsByName {
-    pub(super) fn with_capacity(topics: usize) -> Self {
-        Self {
-            by_name: HashSet::with_capacity_and_hasher(topics, RandomState::default()),
-            static_topic_count: 0,
-        }
-    }
-
     pub(super) fn get(&self, topic: &str) -> Option<&Arc<Topic>> {
-        self.by_name.get(topic).map(|found| &found.0)
+        self.shards[shard_of(topic)]
+            .get(topic)
+            .map(|found| &found.0)
     }
 
     /// Adds a topic. It replaces one with the same name.
     pub(super) fn put(&mut self, topic: Arc<Topic>) {
         self.remove(topic.name());
         self.static_topic_count += usize::from(topic.config.mapping_detail.is_some());
-        self.by_name.insert(NameKeyedTopic(topic));
+        self.order_topic_count += usize::from(topic.config.order);
+        Arc::make_mut(&mut self.shards[shard_of(topic.name())]).insert(NameKeyedTopic(topic));
     }
 
     /// Adds a topic if there is none with the same name.
@@ -73,13 +89,19 @@ impl TopicsByName {
     }
 
     pub(super) fn remove(&mut self, topic: &str) {
-        if let Some(NameKeyedTopic(gone)) = self.by_name.take(topic) {
+        if let Some(NameKeyedTopic(gone)) =
+            Arc::make_mut(&mut self.shards[shard_of(topic)]).take(topic)
+        {
+            self.order_topic_count -= usize::from(gone.config.order);
             self.static_topic_count -= usize::from(gone.config.mapping_detail.is_some());
         }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
-        self.by_name.iter().map(|topic| &topic.0)
+        self.shards
+            .iter()
+            .flat_map(|shard| shard.iter())
+            .map(|topic| &topic.0)
     }
 }
 
@@ -123,12 +145,12 @@ impl TopicTable {
 
     /// The number of topics.
     pub fn len(&self) -> usize {
-        self.topics.by_name.len()
+        self.topics.shards.iter().map(|shard| shard.len()).sum()
     }
 
     /// In practice this is never true, because system topics always exist.
     pub fn is_empty(&self) -> bool {
-        self.topics.by_name.is_empty()
+        self.len() == 0
     }
 
     /// Whether any topic is static.
