@@ -94,7 +94,7 @@ pub trait RaftEntryLog {
     /// implementations answer from memory; terms come in long runs.
     fn term(&self, index: u64) -> Option<u64>;
 
-    /// The entry at this index, if it is in the log.
+    /// The entry at this index, if it is in the log and can be read.
     fn entry(&self, index: u64) -> Option<RaftEntryDescriptor>;
 
     /// Appends the entry's whole frame to `out`, from the tail ring or from the file.

@@ -379,7 +379,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let reported_commit = watermark(&log, hard.commit);
         let (saved_commit, term) = (hard.commit, hard.term);
         gate.close(RaftProposalRejection::NotLeader);
-        let storage = RaftStorage::new(log, hard);
+        let storage = RaftStorage::new(log, hard)?;
         let mut member = Self {
             id: settings.id,
             raw: RawNode::new(&config, storage, &logger())?,

@@ -2,6 +2,7 @@
 //! their frames weigh.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType};
@@ -41,6 +42,19 @@ pub(super) fn to_conf_state(conf: &Membership) -> ConfState {
     (conf.voters.iter().copied(), conf.learners.iter().copied()).into()
 }
 
+/// The kind of an entry up to the last one; `None` if retention has just deleted it.
+fn kind_of(log: &impl RaftEntryLog, index: u64) -> io::Result<Option<RaftEntryKind>> {
+    match log.entry(index) {
+        None if index > log.base().index => Err(io::Error::other(UnreadableEntry(index))),
+        entry => Ok(entry.map(|entry| entry.kind)),
+    }
+}
+
+/// An entry is in the log, but its descriptor cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("entry {0} cannot be read")]
+struct UnreadableEntry(u64);
+
 /// Our implementation of the library's `Storage`.
 pub(super) struct RaftStorage<L> {
     pub(super) log: L,
@@ -51,18 +65,18 @@ pub(super) struct RaftStorage<L> {
 
 impl<L: RaftEntryLog> RaftStorage<L> {
     /// A storage over a log whose entries up to `hard.commit` are applied.
-    pub(super) fn new(log: L, hard_state: HardState) -> Self {
-        let membership_indices = (hard_state.commit + 1..=log.last_index())
-            .filter(|&index| {
-                log.entry(index)
-                    .is_some_and(|d| d.kind == RaftEntryKind::Change)
-            })
-            .collect();
-        Self {
+    pub(super) fn new(log: L, hard_state: HardState) -> io::Result<Self> {
+        let mut membership_indices = BTreeSet::new();
+        for index in hard_state.commit + 1..=log.last_index() {
+            if kind_of(&log, index)? == Some(RaftEntryKind::Change) {
+                membership_indices.insert(index);
+            }
+        }
+        Ok(Self {
             log,
             hard_state,
             membership_indices,
-        }
+        })
     }
 
     /// An entry that the library only inspects: index, term and type, which are known even if the

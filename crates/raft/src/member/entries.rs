@@ -116,16 +116,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     ) -> Result<(), RaftMemberError> {
         let store = self.raw.mut_store();
         if first <= store.log.last_index() {
-            let cut = store.log.entry(first).map(|d| d.phy_offset);
+            let cut = store.log.entry(first);
+            let cut = cut.ok_or(RaftMemberError::State("a replaced entry cannot be read"))?;
             store.log.truncate_from(first)?;
             store.membership_indices.split_off(&first);
             for record in &mut self.unpersisted_readies {
                 record.1 = record.1.min(first - 1);
             }
             self.pending_acks.retain(|m| m.index < first);
-            if let Some(cut) = cut {
-                self.report_truncation(cut);
-            }
+            self.report_truncation(cut.phy_offset);
         }
         let store = self.raw.mut_store();
         if self.leader_term_and_index.is_some() {
