@@ -54,7 +54,7 @@ pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleState) -> bool 
 pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
     store.last_shutdown() == LastShutdown::PowerLost
         || is_empty(store)
-        || marker_path(config).exists()
+        || marker_path(config).try_exists().unwrap_or(true)
 }
 
 /// A file in the store's directory that exists from the first suspicion of lost messages until the
@@ -65,8 +65,14 @@ fn marker_path(config: &BrokerConfig) -> PathBuf {
 
 /// Whether the volume was empty when the file was written. Then the metadata was lost, too, even if
 /// a part of the log was copied back since.
-fn is_volume_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
-    is_empty(store) || fs::read(marker_path(config)).is_ok_and(|text| text == VOLUME_LOST)
+fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
+    if was_empty {
+        return Ok(true);
+    }
+    match fs::read(marker_path(config)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        text => Ok(text? == VOLUME_LOST),
+    }
 }
 
 /// Writes the file if messages may be missing. This comes before anything that could hide the loss.
@@ -75,10 +81,16 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
         return;
     }
     let path = marker_path(config);
-    let lost_all = is_volume_lost(config, store);
     let noted = || -> io::Result<()> {
-        let mut file = File::create(&path)?;
-        file.write_all(if lost_all { VOLUME_LOST } else { b"" })?;
+        // What an earlier start has noted stays.
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)?;
+        if is_empty(store) {
+            file.write_all(VOLUME_LOST)?;
+        }
         file.sync_all()?;
         path.parent()
             .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
@@ -157,7 +169,6 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw;
     let empty = is_empty(&broker.store);
-    let volume_lost = is_volume_lost(config, &broker.store);
     // Whether the metadata of a slave was copied back.
     let mut tables = false;
     let patience = if is_sync && lost {
@@ -217,20 +228,20 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
             && !tables
             && let Some((address, info)) = &round.longest_log_slave
         {
-            match metadata_sync::recover_metadata(
-                broker,
-                &node.client,
-                (address, info),
-                volume_lost,
-            )
-            .await
-            {
-                Ok(()) => tables = true,
-                Err(reason) => {
-                    settled = false;
-                    problem = format!("the tables of {address} cannot be copied: {reason}");
+            match is_volume_lost(config, empty) {
+                Ok(volume_lost) => {
+                    let (client, slave) = (&node.client, (address.as_str(), info));
+                    match metadata_sync::recover_metadata(broker, client, slave, volume_lost).await
+                    {
+                        Ok(()) => tables = true,
+                        Err(reason) => {
+                            problem = format!("the tables of {address} cannot be copied: {reason}")
+                        }
+                    }
                 }
+                Err(error) => problem = format!("the file `unsettled` cannot be read: {error}"),
             }
+            settled = tables;
         }
         let patient = begun.elapsed() < patience;
         if settled || (!patient && (!is_sync || !lost || config.master_catch_up_go_on)) {

@@ -211,8 +211,16 @@ async fn has_diverged(
     address: &str,
     info: &HaPeerInfo,
 ) -> Result<bool, ReplicationError> {
-    if info.segment_size != store.segment_size() || is_empty(store) || info.is_empty() {
+    if is_empty(store) || info.is_empty() {
         return Ok(false);
+    }
+    let (remote, local) = (info.segment_size, store.segment_size());
+    if remote != local {
+        return Err(ReplicationError::SegmentSizeMismatch {
+            address: address.to_owned(),
+            remote,
+            local,
+        });
     }
     let comparison = compare(store, &RemoteCommitLog { client, address }, info).await?;
     Ok(comparison != CommitLogComparison::Same)

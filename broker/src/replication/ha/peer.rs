@@ -365,13 +365,22 @@ pub(super) async fn fetch_peer_info(
     ask(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
-/// Fails if the broker at this address says that it belongs to another group.
+/// Fails if the broker at this address says that it belongs to another group, or does not answer.
 pub(crate) async fn check_group(
     broker: &BrokerState,
     address: &str,
-) -> Result<(), BrokerGroupMismatch> {
-    let info = fetch_peer_info(&broker.master_client, address).await;
-    (info.ok().flatten()).map_or(Ok(()), |info| info.check_group(broker, address))
+) -> Result<(), ReplicationError> {
+    match fetch_peer_info(&broker.master_client, address).await {
+        Ok(Some(info)) => Ok(info.check_group(broker, address)?),
+        // Apache's broker does not tell. Nor does one that refuses this broker's credentials, which
+        // the forwarded request may be about to repair.
+        Ok(None)
+        | Err(PeerRequestError::Refused {
+            code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
+            ..
+        }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Whether a name server lists the member at this address.
