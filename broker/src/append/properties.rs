@@ -25,6 +25,8 @@ pub(crate) struct ScannedMessageProperties {
     pub(crate) unique_key: Range<usize>,
     pub(crate) skips_store_wait: bool,
     pub(crate) delay_level: i32,
+    /// `DELAY` is not a number.
+    pub(crate) has_invalid_delay: bool,
     pub(crate) is_transactional: bool,
     pub(crate) has_delivery_time: bool,
     /// Of 5.4's priority messages.
@@ -85,7 +87,10 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
                 b"WAIT" => seen.skips_store_wait = value == b"false",
                 b"DELAY" => {
                     let level = std::str::from_utf8(value).unwrap_or_default();
-                    seen.delay_level = level.trim().parse().unwrap_or(0);
+                    let level = level.trim().parse();
+                    // Upstream drops a property without a value.
+                    seen.has_invalid_delay = level.is_err() && !value.is_empty();
+                    seen.delay_level = level.unwrap_or(0);
                 }
                 b"_SYS_MSG_PRIORITY_" => {
                     let priority = std::str::from_utf8(value).unwrap_or_default();

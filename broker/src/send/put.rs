@@ -258,6 +258,9 @@ impl<'a> MessageAppender<'a> {
         let layout = header.append_properties(properties);
         close_properties(properties);
         let mut seen = scratch.scan_cache.scan(layout, properties);
+        if seen.has_invalid_delay {
+            return Err(invalid_delay());
+        }
         if topic.is_compacted {
             check_key(&properties[seen.keys.clone()])?;
         }
@@ -513,6 +516,9 @@ impl<'a> MessageAppender<'a> {
             }
             let start = all.len();
             let mut seen = scan(plain_text(inner.properties)?.as_bytes());
+            if seen.has_invalid_delay {
+                return Err(invalid_delay());
+            }
             if topic.is_compacted {
                 check_key(&inner.properties[seen.keys.clone()])?;
             } else if inner.body.is_empty() {
@@ -845,6 +851,12 @@ pub(crate) fn busy() -> RequestError {
         response_code::SYSTEM_BUSY,
         "[PC_SYNCHRONIZED]broker busy, start flow control for a while",
     )
+}
+
+#[cold]
+fn invalid_delay() -> RequestError {
+    let remark = "the property DELAY is not a number";
+    RequestError::new(response_code::MESSAGE_ILLEGAL, remark)
 }
 
 /// In a compacted topic, a message without a key could not stay.

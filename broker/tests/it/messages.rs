@@ -528,6 +528,17 @@ async fn a_batch_is_consecutive_records_with_an_id_each() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delay_level_that_is_not_a_number_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
+    let request = send("T", &properties(&[("DELAY", "10s")]), b"later");
+    let response = TestClient::of(&broker).call(request).await;
+    assert_eq!(response.code, response_code::MESSAGE_ILLEGAL);
+    assert_eq!(broker.state.store.max_offset("T", 0), 0);
+    broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_message_arrives_when_it_is_due() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(config(directory.path(), "b", None)).await;
