@@ -426,10 +426,23 @@ fn parse<A: for<'a> Deserialize<'a>>(
 }
 
 /// The files in their order: those of the directory first.
-fn files(directory: &Path) -> Vec<PathBuf> {
-    fn below(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+fn files(directory: &Path) -> Result<Vec<PathBuf>, PlainAclError> {
+    fn below(
+        directory: &Path,
+        depth: usize,
+        found: &mut Vec<PathBuf>,
+    ) -> Result<(), PlainAclError> {
+        use std::io::ErrorKind::{NotADirectory, NotFound};
+        let listed = std::fs::read_dir(directory)
+            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        let mut paths: Vec<PathBuf> = match listed {
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(()),
+            listed => listed.map_err(|error| PlainAclError {
+                path: directory.to_owned(),
+                line: None,
+                reason: PlainAclErrorKind::Read(error),
+            })?,
+        };
         paths.sort();
         for path in paths {
             // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to
@@ -438,22 +451,23 @@ fn files(directory: &Path) -> Vec<PathBuf> {
             let hidden = name.starts_with('.') || name == TOOLS_ACL_FILE;
             let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
             if path.is_dir() && !hidden && depth < MAX_DEPTH {
-                below(&path, depth + 1, found);
+                below(&path, depth + 1, found)?;
             } else if is_yaml && !hidden {
                 found.push(path);
             }
         }
+        Ok(())
     }
     let mut found = Vec::new();
-    below(&directory.join(ACL_DIR), 0, &mut found);
+    below(&directory.join(ACL_DIR), 0, &mut found)?;
     found.push(directory.join(ACL_FILE));
-    found
+    Ok(found)
 }
 
 /// The accounts as they are written, to make users of 5.3 of them. Of several with the same name
 /// the first one counts.
 pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
-    let seen = stamps(directory);
+    let seen = stamps(directory)?;
     // This checks all values.
     let accounts = load(&seen)?;
     if !accounts.global_whitelists.is_empty() {
@@ -488,7 +502,7 @@ pub struct PlainAcl {
 impl PlainAcl {
     /// Reads the files in `directory`.
     pub fn open(directory: &Path) -> Result<Self, PlainAclError> {
-        let seen = stamps(directory);
+        let seen = stamps(directory)?;
         let accounts = load(&seen)?;
         if accounts.is_empty() {
             tracing::warn!(
@@ -521,11 +535,13 @@ impl PlainAcl {
     }
 
     fn take(&self, seen: &mut Vec<(PathBuf, FileFingerprint)>) -> Result<bool, PlainAclError> {
-        let now = stamps(&self.directory);
+        let listed = stamps(&self.directory);
+        // No listing is empty, so a failed one is reported once, like a file that cannot be used.
+        let now = listed.as_ref().cloned().unwrap_or_default();
         if *seen == now {
             return Ok(false);
         }
-        let loaded = load(&now);
+        let loaded = listed.and_then(|files| load(&files));
         *seen = now;
         self.outdated.store(loaded.is_err(), Ordering::Relaxed);
         self.accounts.store(Arc::new(loaded?));
@@ -632,9 +648,9 @@ fn merge(old: &mut PlainAccessConfig, new: PlainAccessConfig) {
     take(&mut old.group_perms, new.group_perms);
 }
 
-fn stamps(directory: &Path) -> Vec<(PathBuf, FileFingerprint)> {
+fn stamps(directory: &Path) -> Result<Vec<(PathBuf, FileFingerprint)>, PlainAclError> {
     let stamp = |path: PathBuf| (path.clone(), FileFingerprint::of(&path));
-    files(directory).into_iter().map(stamp).collect()
+    Ok(files(directory)?.into_iter().map(stamp).collect())
 }
 
 fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAccountTable, PlainAclError> {
@@ -888,6 +904,24 @@ mod tests {
         assert!(acl.refresh().unwrap());
         assert!(!acl.is_outdated());
         assert_eq!(file(&acl), directory.path().join("plain_acl.yml"));
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_listed_does_not_count_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let below = directory.path().join(ACL_DIR);
+        fs::create_dir(&below).unwrap();
+        fs::write(below.join("a.yml"), ORIGINAL).unwrap();
+        let acl = PlainAcl::open(directory.path()).unwrap();
+
+        // Unlike missing permissions, a link to itself also stops root.
+        fs::remove_dir_all(&below).unwrap();
+        std::os::unix::fs::symlink(&below, &below).unwrap();
+        assert!(PlainAcl::open(directory.path()).is_err());
+        assert!(acl.refresh().is_err() && acl.is_outdated());
+        assert_eq!(acl.accounts().len(), 2, "the last good state stays");
+        fs::remove_file(&below).unwrap();
+        assert!(acl.refresh().unwrap() && !acl.is_outdated());
     }
 
     #[test]
