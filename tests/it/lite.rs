@@ -147,7 +147,8 @@ async fn a_lite_topic_has_a_queue_only_in_a_parent_whose_brokers_are_all_known()
 
     queues.push((MessageQueue::new("chat", "down", 0), "127.0.0.1:1".into()));
     let found = rig.admin.lite_topic_queue(&queues, "a").await;
-    assert_eq!(found.unwrap(), None);
+    let error = found.unwrap_err().to_string();
+    assert!(error.contains("127.0.0.1:1"), "{error}");
     rig.stop().await;
 }
 

@@ -80,7 +80,7 @@ impl AdminClient {
     ///
     /// # Errors
     ///
-    /// If no master responds, or the topic is not of the type `LITE`.
+    /// If a master fails whose queues no other one tells, or the topic is not of the type `LITE`.
     pub async fn lite_topic_queue<'a>(
         &self,
         queues: &'a [(MessageQueue, String)],
@@ -89,14 +89,16 @@ impl AdminClient {
         let Some((first, _)) = queues.first() else {
             return Ok(None);
         };
-        let all = self.order_queues(queues, |topic| lite::is_parent(&topic.attributes));
-        let all = all
-            .await?
-            .ok_or_else(|| AdminError::NotLiteParent(first.topic.clone()))?;
+        let all = self.collect_order_queues(queues, |topic| lite::is_parent(&topic.attributes));
+        let (all, failure) = all.await?;
+        let all = all.ok_or_else(|| AdminError::NotLiteParent(first.topic.clone()))?;
         // Apache's masters do not tell the queues of one that has not responded.
         let is_complete = queues
             .iter()
             .all(|(queue, _)| all.queues_of(&queue.broker_name) > 0);
+        if let Some(error) = failure.filter(|_| !is_complete) {
+            return Err(error);
+        }
         let owner = all.owner(lite_topic).filter(|_| is_complete);
         Ok(queues
             .iter()

@@ -139,6 +139,15 @@ impl AdminClient {
         queues: &[(MessageQueue, String)],
         is_placed: fn(&TopicConfig) -> bool,
     ) -> Result<Option<OrderQueues>> {
+        Ok(self.collect_order_queues(queues, is_placed).await?.0)
+    }
+
+    /// [`Self::order_queues`], with the error of a master that has not told.
+    pub(crate) async fn collect_order_queues(
+        &self,
+        queues: &[(MessageQueue, String)],
+        is_placed: fn(&TopicConfig) -> bool,
+    ) -> Result<(Option<OrderQueues>, Option<AdminError>)> {
         let masters = queues.chunk_by(|a, b| a.1 == b.1).map(async |of_master| {
             let (queue, address) = &of_master[0];
             let config = self.topic_config(address, &queue.topic).await?;
@@ -158,13 +167,13 @@ impl AdminClient {
                 Err(error) => failure = Some(error),
             }
         }
-        if let Some(error) = failure.filter(|_| !has_response) {
+        if let Some(error) = failure.take_if(|_| !has_response) {
             return Err(error);
         }
         // The masters arrive at the same list with their next round.
         let mut all = OrderQueues::default();
         all.merge(&lists, &[]);
-        Ok((!lists.is_empty()).then_some(all))
+        Ok(((!lists.is_empty()).then_some(all), failure))
     }
 }
 
