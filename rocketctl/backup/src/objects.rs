@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::manifest::{BackupManifest, BackupObjectDescriptor, InvalidManifest, NamedBackup};
-use crate::s3::S3Settings;
+use crate::s3::{MissingCredentials, S3Settings};
 use crate::{BackupError, ObjectDamage};
 
 /// Directory of the objects that give backups a name.
@@ -336,17 +336,13 @@ fn conflict_marker(newest: &BackupManifest) -> String {
     format!("conflicts/{:015}", newest.time)
 }
 
-/// Address that machines of AWS ask for their role if there are no other credentials.
-const INSTANCE_METADATA: &str = "169.254.169.254";
-
 /// The innermost cause of an error. The outer ones repeat it, together with long addresses.
 fn reason(error: &dyn std::error::Error) -> String {
-    if error.to_string().contains(INSTANCE_METADATA) {
-        return "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-            .to_owned();
-    }
     let mut cause = error;
     while let Some(source) = cause.source() {
+        if let Some(missing) = source.downcast_ref::<MissingCredentials>() {
+            return format!("{missing} (asking for a role: {})", reason(&missing.0));
+        }
         cause = source;
     }
     let text = cause.to_string();

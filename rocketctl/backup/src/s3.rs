@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::{Certificate, ClientOptions, RetryConfig};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, AwsCredentialProvider};
+use object_store::{Certificate, ClientOptions, CredentialProvider, RetryConfig};
 
 use crate::BackupError;
 use crate::manifest::checksum;
@@ -76,7 +77,35 @@ impl S3Settings {
                 builder = builder.with_config(key, value);
             }
         }
-        builder.with_url(url).build()
+        let builder = builder.with_url(url);
+        let client = builder.clone().build()?;
+        if self.0.contains_key("AWS_ACCESS_KEY_ID") {
+            return Ok(client);
+        }
+        let provider = RoleCredentials(Arc::clone(client.credentials()));
+        builder.with_credentials(Arc::new(provider)).build()
+    }
+}
+
+/// No key is set, and the machine or pod has not got one for its role.
+#[derive(Debug, thiserror::Error)]
+#[error("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
+pub(crate) struct MissingCredentials(#[source] pub(crate) object_store::Error);
+
+/// Marks the errors of the library's provider, which have the same type as those of S3.
+#[derive(Debug)]
+struct RoleCredentials(AwsCredentialProvider);
+
+#[async_trait::async_trait]
+impl CredentialProvider for RoleCredentials {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let credential = self.0.get_credential().await;
+        credential.map_err(|error| object_store::Error::Generic {
+            store: "S3",
+            source: Box::new(MissingCredentials(error)),
+        })
     }
 }
 
@@ -96,4 +125,23 @@ fn read_files(directory: &Path) -> io::Result<BTreeMap<String, String>> {
         }
     }
     Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::BackupRepository;
+
+    #[tokio::test]
+    async fn a_role_without_credentials_gets_a_hint() {
+        let settings = [
+            ("AWS_ROLE_ARN", "role"),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", "/missing/token"),
+        ];
+        let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let client = S3Settings(settings.into()).client("s3://bucket").unwrap();
+        let repository = BackupRepository::from_store(Arc::new(client), "", "s3://bucket");
+        let error = repository.subdirectories().await.unwrap_err().to_string();
+        assert!(error.contains("set AWS_ACCESS_KEY_ID"), "{error}");
+    }
 }
