@@ -576,7 +576,7 @@ impl Principal {
         position: i64,
     ) -> Result<Option<Bytes>, RequestError> {
         let position = u64::try_from(position).ok();
-        let Some(bytes) = position.and_then(|position| broker.store.record_at(position)) else {
+        let Some(bytes) = position.map_or(Ok(None), |at| broker.store.record_at(at))? else {
             return Ok(None);
         };
         let Ok(record) = MessageRecordView::parse(&bytes) else {

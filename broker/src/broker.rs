@@ -56,7 +56,7 @@ use crate::replication::ha::{self, HaService, metadata_sync};
 use crate::retention::compaction::CompactionService;
 use crate::transaction::transaction_check;
 use crate::{forward, pull};
-use crate::{gateway, registration, role_change};
+use crate::{gateway, registration, role_change, system_queues};
 
 /// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
@@ -775,7 +775,9 @@ pub(crate) fn build(
         Arc::new(schedule),
         Arc::new(timers),
     );
+    system_queues::load_state_queue(&state.store)?;
     load_state_log(&state, unlogged)?;
+    system_queues::load_service_queues(&state.store)?;
     Ok((Arc::new(state), pending))
 }
 

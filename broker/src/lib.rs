@@ -33,6 +33,7 @@ mod send;
 #[cfg(test)]
 mod simulation;
 mod state_log;
+mod system_queues;
 mod transaction;
 
 pub use broker::{Broker, BrokerStartError};

@@ -3,7 +3,7 @@
 use broker_core::quota::QuotaExceeded;
 use broker_core::state::{BrokerUnavailable, DurabilityError};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
-use store::PutError;
+use store::{PutError, ReadError};
 
 /// How the refusal of a delivery time begins. Its code is that of any illegal message, so only the
 /// remark tells it apart in a response (upstream `SendMessageProcessor.handlePutMessageResult`).
@@ -114,6 +114,13 @@ impl From<BrokerUnavailable> for RequestError {
     #[cold]
     fn from(error: BrokerUnavailable) -> Self {
         Self::new(error.code(), error.to_string())
+    }
+}
+
+impl From<ReadError> for RequestError {
+    #[cold]
+    fn from(error: ReadError) -> Self {
+        Self::system_error(error.to_string())
     }
 }
 

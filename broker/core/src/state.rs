@@ -593,7 +593,7 @@ impl BrokerState {
     /// in memory; `None` if there is no message. May read from disk.
     pub fn is_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<bool> {
         let units = self.store.query_consume_queue(topic, queue_id, offset, 1);
-        let position = u64::try_from(units.first()?.0).ok()?;
+        let position = u64::try_from(units.ok()?.first()?.0).ok()?;
         let behind = self.store.written_offset().saturating_sub(position);
         Some(behind <= self.node.in_memory_bytes())
     }

@@ -447,7 +447,7 @@ impl GrpcGateway {
         // Both steps are taken also if the client stops waiting.
         let moved = run_blocking(&self.broker, move |broker| {
             let (lite_topic, message) = (handle.lite_topic.as_deref(), (&handle).into());
-            let Some(phy_offset) = leases::position_if_held(broker, &subject, lite_topic, message)
+            let Some(phy_offset) = leases::position_if_held(broker, &subject, lite_topic, message)?
             else {
                 return Ok(None);
             };

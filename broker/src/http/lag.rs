@@ -115,7 +115,9 @@ impl OldestBacklogMessage {
         if offset >= end {
             return;
         }
-        let unit = broker.store.query_consume_queue(topic, queue_id, offset, 1);
+        let Ok(unit) = broker.store.query_consume_queue(topic, queue_id, offset, 1) else {
+            return;
+        };
         let found = unit.first().map(|unit| (unit.0, queue_id, offset));
         self.0 = self.0.into_iter().chain(found).min();
     }

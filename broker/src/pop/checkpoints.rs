@@ -195,21 +195,19 @@ fn finish_queue(
     signal: &ServiceSignal,
 ) -> Result<(), PutError> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
-    let max = store.max_offset(topic, queue_id);
+    let (min, max) = store.offset_range(topic, queue_id)?;
     let done = offsets.query(GROUP, topic, queue_id);
-    let mut next = done
-        .map_or(0, |done| done + 1)
-        .max(store.min_offset(topic, queue_id));
+    let mut next = done.map_or(0, |done| done + 1).max(min);
     let mut committed = next;
     let mut open = OpenPopCheckpoints::default();
     while next < max && !signal.is_stopped() {
-        let units = store.try_query_consume_queue(topic, queue_id, next, UNITS)?;
+        let units = store.query_consume_queue(topic, queue_id, next, UNITS)?;
         if units.is_empty() {
             break;
         }
         for (offset, (position, ..)) in (next..).zip(&units) {
             let bytes =
-                u64::try_from(*position).map_or(Ok(None), |at| store.try_record_at_known(at))?;
+                u64::try_from(*position).map_or(Ok(None), |at| store.record_at_known(at))?;
             let record = bytes.as_deref().map(MessageRecordView::parse);
             let is_read = record.is_some_and(|record| {
                 record.is_ok_and(|record| {

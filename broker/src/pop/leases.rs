@@ -267,7 +267,7 @@ pub(crate) fn position_if_held(
     request: &Authorized<PopRequestScope<'_>>,
     lite_topic: Option<&str>,
     message: PoppedMessageId,
-) -> Option<i64> {
+) -> Result<Option<i64>, ReadError> {
     let (
         topic,
         PoppedMessageId {
@@ -276,15 +276,15 @@ pub(crate) fn position_if_held(
             offset,
         },
     ) = locate(broker, request, lite_topic, message);
-    let topic_leases = broker.leases.find(&request.group, &topic)?;
-    topic_leases
-        .lock()?
-        .queues
-        .get(&queue)?
-        .release(batch, offset)?;
+    let topic_leases = broker.leases.find(&request.group, &topic);
+    let held =
+        topic_leases.and_then(|leases| leases.lock()?.queues.get(&queue)?.release(batch, offset));
+    if held.is_none() {
+        return Ok(None);
+    }
     let stored = queue.topic_kind.topic(&request.group, &topic);
-    let bytes = record_at(broker, &stored, queue.id, offset).ok()??;
-    Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)
+    let bytes = record_at(broker, &stored, queue.id, offset)?;
+    Ok(bytes.and_then(|bytes| Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)))
 }
 
 /// Puts what is left of a batch on lease for this time from now on. Its handles stay valid.

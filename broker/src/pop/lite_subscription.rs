@@ -93,22 +93,24 @@ pub(crate) fn change_subscriptions(
     };
     let outcome = (broker.lite).change(key, action, names, rules, is_owner, connection)?;
     let attributes = attributes.ok();
+    // The subscription has changed, so a failed read must not skip the steps below.
+    let mut sought = Ok(());
     match action {
         PartialAdd => {
             if attributes.is_some_and(|group| group.resets_on_takeover) {
                 for eviction in &outcome.evictions {
-                    seek(broker, key, &eviction.lite_topic, FROM_FIRST);
+                    sought = sought.and(seek(broker, key, &eviction.lite_topic, FROM_FIRST));
                 }
             }
             if let Some(option) = change.offset_option {
-                names
-                    .iter()
-                    .for_each(|name| seek(broker, key, name, option));
+                for name in names {
+                    sought = sought.and(seek(broker, key, name, option));
+                }
             }
         }
         PartialRemove if attributes.is_some_and(|group| group.resets_on_unsubscribe) => {
             for name in &outcome.unsubscribed_topics {
-                seek(broker, key, name, FROM_FIRST);
+                sought = sought.and(seek(broker, key, name, FROM_FIRST));
             }
         }
         PartialRemove | CompleteAdd | CompleteRemove => {}
@@ -122,29 +124,35 @@ pub(crate) fn change_subscriptions(
     {
         broker.change_state(|| Ok::<(), RequestError>(()))?;
     }
-    Ok(())
+    sought
 }
 
 /// Moves the group within a lite topic, and ends its leases there. May read from disk.
-fn seek(broker: &BrokerState, key: LiteClientKey<'_>, name: &str, option: LiteOffsetOption) {
+fn seek(
+    broker: &BrokerState,
+    key: LiteClientKey<'_>,
+    name: &str,
+    option: LiteOffsetOption,
+) -> Result<(), RequestError> {
     let (store, queue) = (&broker.store, lite::queue_name(key.parent_topic, name));
     let max = store.max_offset(&queue, 0);
     let target = match (option.kind, option.value) {
         // Without messages, every option means the beginning.
-        _ if max == 0 => return,
+        _ if max == 0 => return Ok(()),
         (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MIN) => 0,
         (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MAX) => max,
-        (LiteOffsetKind::Policy, _) => return,
+        (LiteOffsetKind::Policy, _) => return Ok(()),
         (LiteOffsetKind::Offset, offset) => offset,
         (LiteOffsetKind::TailN, count) => max.saturating_sub(count),
         (LiteOffsetKind::Timestamp, time) => {
-            store.offset_by_time(&queue, 0, time, BoundaryType::Lower)
+            store.offset_by_time(&queue, 0, time, BoundaryType::Lower)?
         }
     };
     let target = target.max(store.min_offset(&queue, 0)).min(max);
     let offsets = &broker.metadata.offsets;
     offsets.assign_reset(key.group, &queue, 0, target);
     leases::reset(broker, key.group, &queue, 0, target);
+    Ok(())
 }
 
 /// If the notice does not arrive, the client's next complete set causes another at the owner.

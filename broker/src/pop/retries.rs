@@ -259,10 +259,7 @@ fn move_all(
 ) -> Option<i64> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
     let name = from.name();
-    let (min, max) = (
-        store.min_offset(name, queue_id),
-        store.max_offset(name, queue_id),
-    );
+    let (min, max) = store.offset_range(name, queue_id).ok()?;
     let committed = offsets.query(group, name, queue_id);
     let first = next.or(committed).unwrap_or(min).max(min);
     let mut at = first;

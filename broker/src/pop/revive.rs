@@ -178,13 +178,13 @@ impl PopReviveService {
         let mut applies = |position: i64, group: &str, topic: &str, id: PopQueueId| {
             queue_starts
                 .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
-                .or_insert_with_key(|(topic, id)| store.try_query_consume_queue(topic, *id, 0, 1))
+                .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
                 .as_ref()
                 .is_ok_and(|units| units.first().is_some_and(|(start, ..)| *start < position))
         };
         let mut next = begin;
         while next < max && !self.is_stopped() {
-            let Ok(units) = store.try_query_consume_queue(LEASE_TOPIC, 0, next, UNITS) else {
+            let Ok(units) = store.query_consume_queue(LEASE_TOPIC, 0, next, UNITS) else {
                 return false;
             };
             if units.is_empty() {
@@ -217,7 +217,9 @@ impl PopReviveService {
         for (group, topic, id, leases) in reading.queues() {
             let stored = id.topic_kind.topic(group, topic);
             // This also corrects an offset that lies beyond the end of the queue.
-            let end = store.max_offset(&stored, id.id);
+            let Ok((_, end)) = store.offset_range(&stored, id.id) else {
+                return false;
+            };
             leases.skip_to(offsets.query(group, &stored, id.id).unwrap_or(0));
             leases.truncate(end);
             offsets.advance(group, &stored, id.id, leases.committable_offset());

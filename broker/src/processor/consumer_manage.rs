@@ -106,7 +106,7 @@ pub(crate) fn query_consumer_offset(
             "Not found, do not set to zero, maybe this group boot first",
         ));
     }
-    let (min, max) = queue_range(broker, topic, queue_id);
+    let (min, max) = broker.store.offset_range(topic, queue_id)?;
     if min >= max {
         return offset_answer(max);
     }
@@ -135,13 +135,6 @@ fn not_found(remark: &str) -> RequestError {
 
 fn offset_answer(offset: i64) -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).with_ext("offset", offset.to_string()))
-}
-
-fn queue_range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
-    broker
-        .store
-        .find_queue(topic, queue_id)
-        .map_or((0, 0), |queue| (queue.min_offset(), queue.max_offset()))
 }
 
 /// UPDATE_CONSUMER_OFFSET (15).
@@ -245,7 +238,7 @@ pub(crate) fn search_offset_by_timestamp(
     offset_answer(
         broker
             .store
-            .offset_by_time(topic, queue_id, timestamp, boundary),
+            .offset_by_time(topic, queue_id, timestamp, boundary)?,
     )
 }
 
@@ -254,11 +247,9 @@ pub(crate) fn get_max_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    offset_answer(
-        broker
-            .store
-            .max_offset(request.text("topic")?, queue_of(broker, request)?),
-    )
+    let (topic, queue_id) = (request.text("topic")?, queue_of(broker, request)?);
+    let (_, max) = broker.store.offset_range(topic, queue_id)?;
+    offset_answer(max)
 }
 
 /// GET_MIN_OFFSET (31).
@@ -266,11 +257,9 @@ pub(crate) fn get_min_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    offset_answer(
-        broker
-            .store
-            .min_offset(request.text("topic")?, queue_of(broker, request)?),
-    )
+    let (topic, queue_id) = (request.text("topic")?, queue_of(broker, request)?);
+    let (min, _) = broker.store.offset_range(topic, queue_id)?;
+    offset_answer(min)
 }
 
 /// GET_EARLIEST_MSG_STORETIME (32). May read from disk.

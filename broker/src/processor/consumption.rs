@@ -56,7 +56,7 @@ pub(crate) fn get_consume_stats(
         let Some(topic) = broker.metadata.topics.get(name) else {
             continue;
         };
-        add_consume_stats(broker, group, &topic, &mut stats);
+        add_consume_stats(broker, group, &topic, &mut stats)?;
     }
     ok_keyed(request, &stats)
 }
@@ -81,7 +81,7 @@ pub(crate) fn get_broker_consume_stats(
                 continue;
             }
             let mut stats = ConsumeStats::default();
-            add_consume_stats(broker, &group, &topic, &mut stats);
+            add_consume_stats(broker, &group, &topic, &mut stats)?;
             for offsets in stats.offset_table.values() {
                 list.total_diff += offsets.broker_offset - offsets.consumer_offset;
                 list.total_inflight_diff += offsets.pull_offset.unwrap_or(offsets.consumer_offset)
@@ -95,11 +95,16 @@ pub(crate) fn get_broker_consume_stats(
     ok_keyed(request, &list)
 }
 
-fn add_consume_stats(broker: &BrokerState, group: &str, topic: &Topic, stats: &mut ConsumeStats) {
+fn add_consume_stats(
+    broker: &BrokerState,
+    group: &str,
+    topic: &Topic,
+    stats: &mut ConsumeStats,
+) -> Result<(), RequestError> {
     let name = topic.name();
     let leases = broker.leases.find(group, name);
     for queue_id in 0..topic.config.read_queue_nums {
-        let broker_offset = broker.store.max_offset(name, queue_id).max(0);
+        let (_, broker_offset) = broker.store.offset_range(name, queue_id)?;
         let consumer_offset = broker
             .metadata
             .offsets
@@ -145,6 +150,7 @@ fn add_consume_stats(broker: &BrokerState, group: &str, topic: &Topic, stats: &m
         );
     }
     stats.consume_tps += broker.node.stats.group_tps(name, group);
+    Ok(())
 }
 
 /// QUERY_TOPIC_CONSUME_BY_WHO (300): the groups that read the topic or have offsets for it.
@@ -222,6 +228,7 @@ pub(crate) fn query_consume_time_span(
         .get(name)
         .ok_or_else(|| RequestError::topic_absent(name))?;
     let store = &broker.store;
+    store.load_queues([name])?;
     let time_at = |queue_id, offset| store.store_time_at(name, queue_id, offset).unwrap_or(-1);
     let span = |queue_id| {
         let max = store.max_offset(name, queue_id);
@@ -315,7 +322,7 @@ pub(crate) fn query_consume_queue(
 ) -> RequestHandlerResult {
     let (topic, queue_id): (&str, i32) = (request.text("topic")?, request.number("queueId")?);
     let (index, count): (i64, i32) = (request.number("index")?, request.number("count")?);
-    let Some(queue) = broker.store.find_queue(topic, queue_id) else {
+    let Some(queue) = broker.store.try_find_queue(topic, queue_id)? else {
         return Err(RequestError::system_error(format!(
             "{queue_id}@{topic} is not exist!"
         )));
@@ -336,7 +343,7 @@ pub(crate) fn query_consume_queue(
     let count = usize::try_from(count.clamp(0, MAX_QUEUE_ENTRIES)).unwrap_or(0);
     let units = broker
         .store
-        .query_consume_queue(topic, queue_id, index, count);
+        .query_consume_queue(topic, queue_id, index, count)?;
     if units.is_empty() {
         let remark = format!("Index {index} of {queue_id}@{topic} is not exist!");
         return Ok(RemotingCommand::response(response_code::SUCCESS)

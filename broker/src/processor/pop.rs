@@ -567,10 +567,7 @@ fn check_place(
             ),
         ));
     }
-    let (min, max) = (
-        broker.store.min_offset(stored, queue_id),
-        broker.store.max_offset(stored, queue_id),
-    );
+    let (min, max) = broker.store.offset_range(stored, queue_id)?;
     if !(min..=max - behind).contains(&offset) {
         return Err(RequestError::new(
             response_code::NO_MESSAGE,

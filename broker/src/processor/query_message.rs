@@ -52,7 +52,7 @@ pub(crate) fn query_message(
             store_time_ms: begin..=end,
             end_phy_offset,
         };
-        let records = search.run(&broker.store).ok_or_else(|| {
+        let records = search.run(&broker.store)?.ok_or_else(|| {
             RequestError::system_error(format!(
                 "none of the newest {MAX_UNITS} messages has this tag: give an earlier end time"
             ))
@@ -110,7 +110,7 @@ fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
             "lastKey must be an index key as queryMsgByKey prints it",
         ));
     };
-    let is_here = broker.store.record_at(position).is_some_and(|bytes| {
+    let is_here = broker.store.record_at(position)?.is_some_and(|bytes| {
         MessageRecordView::parse(&bytes).is_ok_and(|record| {
             let own = record.property(property::UNIQ_KEY);
             own.is_none_or(|own| own == unique_key.as_bytes())

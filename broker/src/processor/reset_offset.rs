@@ -14,7 +14,7 @@ use protocol::body::{
 };
 use protocol::json::{self, JsonQueueKeyStyle};
 use protocol::{CustomHeaderError, LanguageCode, RemotingCommand, request_code, response_code};
-use store::BoundaryType;
+use store::{BoundaryType, ReadError};
 
 use super::handler::{ExtFieldAccess, RequestError, RequestHandlerResult};
 use crate::pop::leases;
@@ -84,10 +84,7 @@ fn on_the_server(
             )));
         }
         let target = if offset >= 0 {
-            let (min, max) = (
-                broker.store.min_offset(topic.name(), queue_id),
-                broker.store.max_offset(topic.name(), queue_id),
-            );
+            let (min, max) = broker.store.offset_range(topic.name(), queue_id)?;
             if offset < min || offset > max + 1 {
                 return Err(RequestError::system_error(format!(
                     "Target offset {offset} not in consume queue range [{min}-{max}]"
@@ -95,14 +92,14 @@ fn on_the_server(
             }
             offset
         } else {
-            offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)
+            offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)?
         };
         targets.insert(queue(broker, topic, queue_id), target);
     } else {
         for queue_id in 0..topic.config.read_queue_nums {
             targets.insert(
                 queue(broker, topic, queue_id),
-                offset_by_time(broker, topic.name(), queue_id, required(timestamp)?),
+                offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)?,
             );
         }
     }
@@ -140,7 +137,7 @@ fn through_the_clients(
                 "THe consumer group <{group}> not exist"
             )));
         };
-        let by_time = offset_by_time(broker, topic.name(), queue_id, timestamp);
+        let by_time = offset_by_time(broker, topic.name(), queue_id, timestamp)?;
         targets.insert(
             queue(broker, topic, queue_id),
             if force {
@@ -213,9 +210,15 @@ fn queue(broker: &BrokerState, topic: &Topic, queue_id: i32) -> MessageQueue {
     MessageQueue::new(topic.name(), broker.node.name(), queue_id)
 }
 
-fn offset_by_time(broker: &BrokerState, topic: &str, queue_id: i32, timestamp: i64) -> i64 {
+fn offset_by_time(
+    broker: &BrokerState,
+    topic: &str,
+    queue_id: i32,
+    timestamp: i64,
+) -> Result<i64, ReadError> {
     if timestamp < 0 {
-        broker.store.max_offset(topic, queue_id)
+        let (_, max) = broker.store.offset_range(topic, queue_id)?;
+        Ok(max)
     } else {
         broker
             .store

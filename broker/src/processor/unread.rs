@@ -28,6 +28,8 @@ pub(crate) fn get_unread_messages(
         let still = "this master is still reading which messages are delayed";
         return Err(RequestError::system_error(still));
     };
+    // A queue that cannot be read must not count as consumed.
+    broker.store.load_queues(broker.store.queues().keys())?;
     let half_queue_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     let by_level = broker.schedule.waiting().into_iter();
     let delayed: i64 = by_level.map(|level| level.messages).sum();

@@ -320,7 +320,7 @@ pub(crate) fn bytes_to_reserve(
         broker
             .store
             .query_consume_queue(request.topic, request.queue_id, request.offset, 1);
-    let (phy_offset, size, _) = *units.first()?;
+    let (phy_offset, size, _) = *units.ok()?.first()?;
     let size = usize::try_from(size).ok()?;
     // A unit that only fills a gap of the queue is longer than any log file.
     let is_record = phy_offset >= 0 && size as u64 <= broker.store.segment_size();
@@ -366,9 +366,12 @@ fn read_from_disk(
             let (now, now_ms) = (clock.monotonic(), clock.now_ms());
             reader.cold_reads.add(&job.group, result.bytes, now, now_ms);
         }
-        if outlived_log(&job, &result)
-            && let Some(next) = reader.store.first_offset_since_promotion(&job.queue)
-        {
+        let first_new = outlived_log(&job, &result)
+            .then(|| reader.store.first_offset_since_promotion(&job.queue));
+        if let Some(Err(_)) = first_new {
+            result.status = GetMessageStatus::ServiceNotAvailable;
+            result.next_begin_offset = job.offset;
+        } else if let Some(Ok(Some(next))) = first_new {
             tracing::warn!(
                 group = &*job.group,
                 topic = job.topic.name(),

@@ -8,7 +8,7 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use protocol::message::{MessageRecordView, property};
-use store::{BoundaryType, MessageStore};
+use store::{BoundaryType, MessageStore, ReadError};
 
 use crate::append::properties::tags_code;
 
@@ -39,9 +39,9 @@ struct TagSearchCursor {
 impl TagSearch<'_> {
     /// The records, newest first; `None` if none was found within [`MAX_UNITS`] entries, and there
     /// are more. Blocks.
-    pub(crate) fn run(&self, store: &MessageStore) -> Option<Vec<Bytes>> {
+    pub(crate) fn run(&self, store: &MessageStore) -> Result<Option<Vec<Bytes>>, ReadError> {
         let code = tags_code(self.tag);
-        let mut cursors = self.cursors(store);
+        let mut cursors = self.cursors(store)?;
         let mut candidates = BinaryHeap::new();
         let (mut found, mut bytes, mut read) = (Vec::new(), 0, 0);
         loop {
@@ -53,28 +53,28 @@ impl TagSearch<'_> {
             let settled = newest.as_ref().map_or(0, |cursor| cursor.end_phy_offset);
             while let Some(position) = candidates.peek().copied().filter(|at| *at >= settled) {
                 candidates.pop();
-                let Some(record) = self.read(store, position) else {
+                let Some(record) = self.read(store, position)? else {
                     continue;
                 };
                 bytes += record.len();
                 if bytes > MAX_BYTES && !found.is_empty() {
-                    return Some(found);
+                    return Ok(Some(found));
                 }
                 found.push(record);
                 if found.len() >= self.max_count {
-                    return Some(found);
+                    return Ok(Some(found));
                 }
             }
             let Some(cursor) = newest else {
-                return Some(found);
+                return Ok(Some(found));
             };
             if read >= MAX_UNITS {
-                return (!found.is_empty()).then_some(found);
+                return Ok((!found.is_empty()).then_some(found));
             }
             let from = (cursor.unread_offsets.end - UNITS).max(cursor.unread_offsets.start);
             let count = cursor.unread_offsets.end - from;
             let wanted = usize::try_from(count).unwrap_or(0);
-            let units = store.query_consume_queue(self.topic, cursor.queue_id, from, wanted);
+            let units = store.query_consume_queue(self.topic, cursor.queue_id, from, wanted)?;
             cursor.unread_offsets.end = from;
             read += count;
             // Retention may have moved the queue's start, and so the entries, since the last step.
@@ -91,27 +91,29 @@ impl TagSearch<'_> {
         }
     }
 
-    fn cursors(&self, store: &MessageStore) -> Vec<TagSearchCursor> {
+    fn cursors(&self, store: &MessageStore) -> Result<Vec<TagSearchCursor>, ReadError> {
         let cursor = |queue_id| {
             let offset =
                 |time| store.offset_by_time(self.topic, queue_id, time, BoundaryType::Lower);
-            TagSearchCursor {
+            Ok(TagSearchCursor {
                 queue_id,
-                unread_offsets: offset(*self.store_time_ms.start())
-                    ..offset(self.store_time_ms.end().saturating_add(1)),
+                unread_offsets: offset(*self.store_time_ms.start())?
+                    ..offset(self.store_time_ms.end().saturating_add(1))?,
                 end_phy_offset: i64::MAX,
-            }
+            })
         };
         let queues = store.queues_of(self.topic);
         queues.into_iter().map(cursor).collect()
     }
 
     /// The record, unless its tag only has the same hash.
-    fn read(&self, store: &MessageStore, position: i64) -> Option<Bytes> {
-        let bytes = store.record_at_known(u64::try_from(position).ok()?)?;
-        let record = MessageRecordView::parse(&bytes).ok()?;
-        let is_wanted = record.topic == self.topic.as_bytes()
-            && record.property(property::TAGS) == Some(self.tag.as_bytes());
-        is_wanted.then_some(bytes)
+    fn read(&self, store: &MessageStore, position: i64) -> Result<Option<Bytes>, ReadError> {
+        let bytes = u64::try_from(position).map_or(Ok(None), |at| store.record_at_known(at))?;
+        Ok(bytes.filter(|bytes| {
+            MessageRecordView::parse(bytes).is_ok_and(|record| {
+                record.topic == self.topic.as_bytes()
+                    && record.property(property::TAGS) == Some(self.tag.as_bytes())
+            })
+        }))
     }
 }

@@ -32,10 +32,13 @@ impl History {
             let end = self.store().max_offset(topic, queue_id);
             assert!(end >= known, "{queue:?} ends at {end} instead of {known}");
             for offset in known..end {
-                let units = self.store().query_consume_queue(topic, queue_id, offset, 1);
+                let units = self
+                    .store()
+                    .query_consume_queue(topic, queue_id, offset, 1)
+                    .unwrap();
                 let position = units[0].0.unsigned_abs();
                 assert!(position >= begin, "{queue:?} has an old record at {offset}");
-                let bytes = self.store().record_at(position).unwrap();
+                let bytes = self.store().record_at(position).unwrap().unwrap();
                 let message = MessageRecordView::parse(&bytes).unwrap();
                 let number = number_of(&message);
                 if topic == TRANS_CHECK_MAX_TIME_TOPIC {
@@ -75,7 +78,9 @@ impl History {
             }
             let expected = first as i64..entries.len() as i64;
             assert_eq!(range, expected, "the offsets of {queue:?}");
-            let units = store.query_consume_queue(topic, queue_id, range.start, entries.len());
+            let units = store
+                .query_consume_queue(topic, queue_id, range.start, entries.len())
+                .unwrap();
             let positions = units.iter().map(|(position, ..)| position.unsigned_abs());
             let is_equal = positions.eq(entries[first..].iter().map(|entry| entry.record.start));
             assert!(is_equal, "{queue:?} has {units:?} instead of {entries:?}");

@@ -9,20 +9,19 @@ const SEED: u64 = 0;
 /// Enough for all delays and decisions that are drawn.
 const MESSAGES: usize = 12;
 
-/// Calls `read` while the messages of `send` are due and cannot be read: in one history before the
-/// services have loaded their state, and in one after that.
+/// Calls `read` while the messages of `send` are due and cannot be read: before the queues are
+/// loaded, before the services have loaded their state, and after that.
 fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
-    for is_loaded in [false, true] {
+    for (are_queues_loaded, is_loaded) in [(false, false), (true, false), (true, true)] {
         let mut history = History::new(SEED);
         history.install();
         (0..MESSAGES).for_each(|_| send(&mut history));
         // The restart empties the ring.
         history.stop_master();
         // Loading a queue may read the log, too.
-        for (topic, ids) in history.store().queues() {
-            for id in ids {
-                history.store().find_queue(&topic, id).unwrap();
-            }
+        if are_queues_loaded {
+            let store = history.store();
+            store.load_queues(store.queues().keys()).unwrap();
         }
         if is_loaded {
             step_services(&mut history);

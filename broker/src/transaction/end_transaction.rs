@@ -73,7 +73,7 @@ pub(crate) fn end_from_disk(
 ) -> Result<DurabilityTarget, RequestError> {
     broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
-    let half_message = broker.store.record_at(position).ok_or_else(not_found)?;
+    let half_message = broker.store.record_at(position)?.ok_or_else(not_found)?;
     let appender = MessageAppender {
         broker,
         config: &broker.node.config(),

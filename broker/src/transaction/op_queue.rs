@@ -26,7 +26,7 @@ pub(super) fn positions<'a>(
     let mut units = Vec::new().into_iter();
     std::iter::from_fn(move || {
         if units.as_slice().is_empty() {
-            match store.try_query_consume_queue(topic, 0, next, UNITS) {
+            match store.query_consume_queue(topic, 0, next, UNITS) {
                 Ok(read) => units = read.into_iter(),
                 Err(error) => return Some(Err(error)),
             }
@@ -41,7 +41,7 @@ pub(super) fn positions<'a>(
 /// read only makes it lower.
 pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     let position_at = |topic, offset| {
-        let units = store.query_consume_queue(topic, 0, offset, 1);
+        let units = store.query_consume_queue(topic, 0, offset, 1).ok()?;
         units.first().map(|(position, ..)| *position)
     };
     let mut low = store.min_offset(TRANS_OP_HALF_TOPIC, 0);
@@ -93,7 +93,7 @@ pub(super) fn logged_state(
         if position >= store.confirm_offset() {
             break;
         }
-        let bytes = store.record_at_known(position);
+        let bytes = store.record_at_known(position).map_err(|_| unknown())?;
         let bytes = bytes.filter(|_| broker.half_messages.is_loaded());
         let bytes = bytes.ok_or_else(unknown)?;
         let op = MessageRecordView::parse(&bytes).map_err(|_| unknown())?;

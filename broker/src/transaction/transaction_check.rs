@@ -72,10 +72,9 @@ pub(crate) const ADVANCES_TO_PASS: usize = 3;
 /// which slaves know, too. If it has, a master copies the open ones to the end of the log.
 pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
-    let first =
-        broker
-            .store
-            .try_query_consume_queue(TRANS_HALF_TOPIC, 0, committed.unwrap_or(0), 1);
+    let first = broker
+        .store
+        .query_consume_queue(TRANS_HALF_TOPIC, 0, committed.unwrap_or(0), 1);
     let Ok(first) = first else {
         return false;
     };
@@ -232,7 +231,7 @@ impl TransactionCheckService {
         let first_op = first_op_after(store, starts.fold(begin.half, i64::min));
         for bytes in positions(store, TRANS_OP_HALF_TOPIC, begin.op.min(first_op))
             .take_while(|_| !self.is_stopped())
-            .map(|position| store.try_record_at_known(position?))
+            .map(|position| store.record_at_known(position?))
         {
             let Ok(bytes) = bytes else {
                 return false;

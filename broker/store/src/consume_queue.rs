@@ -671,10 +671,19 @@ fn remove_directory(dir: &Path) -> Result<(), StoreError> {
 /// Binary search: returns the first index in `from..to` for which `holds` is false. `holds` must be
 /// true before that index and false after it.
 pub(crate) fn partition(
+    from: i64,
+    to: i64,
+    holds: impl FnMut(i64) -> io::Result<bool>,
+) -> io::Result<i64> {
+    try_partition(from, to, holds)
+}
+
+/// [`partition`] with any type of error.
+pub(crate) fn try_partition<E>(
     mut from: i64,
     mut to: i64,
-    mut holds: impl FnMut(i64) -> io::Result<bool>,
-) -> io::Result<i64> {
+    mut holds: impl FnMut(i64) -> Result<bool, E>,
+) -> Result<i64, E> {
     while from < to {
         let middle = from + (to - from) / 2;
         if holds(middle)? {

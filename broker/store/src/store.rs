@@ -53,7 +53,7 @@ use crate::consume_queue::lmq_dispatch::LmqDispatch;
 use crate::consume_queue::{
     ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, REFUSED, WATCHED, queue_table,
 };
-use crate::error::{NotWritableReason, PutError, StoreError, error_chain};
+use crate::error::{NotWritableReason, PutError, ReadError, StoreError, error_chain};
 use crate::fs::disk::{Disk, RealDisk};
 use crate::index::IndexService;
 use crate::put::{
@@ -573,12 +573,67 @@ impl MessageStore {
         self.queues.get(topic, queue_id)
     }
 
-    /// Returns the queue if it exists.
+    /// Like [`MessageStore::try_find_queue`], but a failed load gives `None`. Only for statistics,
+    /// and for queues that are known to be loaded.
     pub fn find_queue(&self, topic: &str, queue_id: i32) -> Option<Arc<ConsumeQueue>> {
-        self.queues.find(topic, queue_id).unwrap_or_else(|error| {
-            tracing::error!(topic, queue_id, %error, "a consume queue cannot be read");
-            None
-        })
+        self.try_find_queue(topic, queue_id).ok().flatten()
+    }
+
+    /// Returns the queue, unless it is missing or damaged. The first access after a start reads its
+    /// files; once that has succeeded, no later one fails.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    #[inline]
+    pub fn try_find_queue(
+        &self,
+        topic: &str,
+        queue_id: i32,
+    ) -> Result<Option<Arc<ConsumeQueue>>, ReadError> {
+        match self.queues.find(topic, queue_id) {
+            Ok(queue) => Ok(queue),
+            Err(error) => self
+                .report_failed_load(topic, queue_id, error)
+                .map_or(Ok(None), Err),
+        }
+    }
+
+    /// Returns `None` for damage, which no later attempt gets past.
+    #[cold]
+    fn report_failed_load(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        error: StoreError,
+    ) -> Option<ReadError> {
+        match error {
+            StoreError::Io { source, .. } | StoreError::Sync { source, .. } => {
+                Some(self.log.read_errors.of_queue(topic, queue_id, source))
+            }
+            StoreError::Read(error) => Some(error),
+            error => {
+                tracing::error!(topic, queue_id, %error, "a consume queue is damaged");
+                None
+            }
+        }
+    }
+
+    /// Loads all queues of these topics, so that their offsets can be trusted.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn load_queues(
+        &self,
+        topics: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<(), ReadError> {
+        for topic in topics {
+            for queue_id in self.queues_of(topic.as_ref()) {
+                self.try_find_queue(topic.as_ref(), queue_id)?;
+            }
+        }
+        Ok(())
     }
 
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`

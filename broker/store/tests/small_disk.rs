@@ -129,7 +129,7 @@ impl TestProducer {
 
 /// Checks that the lite queue has the first `count` messages of the topic, with the same offsets.
 fn check_lite_queue(store: &MessageStore, count: usize) {
-    let units = |queue| store.query_consume_queue(queue, 0, 0, count);
+    let units = |queue| store.query_consume_queue(queue, 0, 0, count).unwrap();
     assert_eq!(store.min_offset(LITE_QUEUE, 0), 0);
     assert!(units(LITE_QUEUE).len() == count && units(LITE_QUEUE) == units("t"));
 }

@@ -101,9 +101,9 @@ async fn bodies(brokers: &[&Broker]) -> Vec<String> {
     let mut all = Vec::new();
     for broker in brokers {
         let store = &broker.state.store;
-        for (position, ..) in store.query_consume_queue("T", 0, 0, 1_000) {
+        for (position, ..) in store.query_consume_queue("T", 0, 0, 1_000).unwrap() {
             // A record enters its queue a moment before it is visible.
-            let record = async || store.record_at(position.unsigned_abs());
+            let record = async || store.record_at(position.unsigned_abs()).unwrap();
             let bytes = eventually("the record is visible", record).await;
             let record = MessageRecordView::parse(&bytes).unwrap();
             all.push(String::from_utf8(record.body.to_vec()).unwrap());

@@ -327,8 +327,8 @@ async fn a_message_comes_again_until_it_is_a_dead_letter_of_its_group_alone() {
     );
     assert_eq!(bodies(&client.pop_after(&rig, later()).await), ["a1"]);
     let store = &rig.broker.state.store;
-    let (position, ..) = store.query_consume_queue("%DLQ%G", 0, 0, 9)[0];
-    let dead = store.record_at(position.unsigned_abs()).unwrap();
+    let (position, ..) = store.query_consume_queue("%DLQ%G", 0, 0, 9).unwrap()[0];
+    let dead = store.record_at(position.unsigned_abs()).unwrap().unwrap();
     let dead = records(&dead).next().unwrap().unwrap();
     assert_eq!(dead.body, b"a0");
     assert_eq!(property(&dead, "RETRY_TOPIC").as_deref(), Some("chat"));

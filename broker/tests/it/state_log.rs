@@ -438,7 +438,7 @@ async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
         let second = start().directory(directory).start().await;
         eventually("all are due", async || end(&second.broker) == MESSAGES).await;
         let state = Arc::clone(&second.broker.state);
-        let cut = state.store.query_consume_queue("T", 0, 2, 1)[0].0;
+        let cut = state.store.query_consume_queue("T", 0, 2, 1).unwrap()[0].0;
         let directory = keep_only_the_log(second).await;
         let mut copy = state.node.settings.raw.clone();
         (copy.broker_role, copy.broker_id) = (BrokerRole::Slave, 1);

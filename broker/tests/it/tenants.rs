@@ -281,7 +281,7 @@ impl TenantBroker {
     fn owners_records(&self) -> Vec<Bytes> {
         let store = &self.broker.state.store;
         let (mut position, mut found) = (0, Vec::new());
-        while let Some(bytes) = store.record_at_known(position) {
+        while let Some(bytes) = store.record_at_known(position).unwrap() {
             position += bytes.len() as u64;
             if MessageRecordView::parse(&bytes).unwrap().body == SECRET.as_bytes() {
                 found.push(bytes);
@@ -703,7 +703,7 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
             neighbour.ok(generated(code::GET_MAX_OFFSET, &names)).await;
         }
         let (store, mut position) = (&rig.broker.state.store, 0);
-        while let Some(bytes) = store.record_at_known(position) {
+        while let Some(bytes) = store.record_at_known(position).unwrap() {
             let record = MessageRecordView::parse(&bytes).unwrap();
             let names = RequestNames {
                 topic: NEIGHBOURS_TOPIC,

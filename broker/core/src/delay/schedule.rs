@@ -326,7 +326,7 @@ impl ScheduleMessageService {
         loop {
             let store = &self.store;
             let mut units =
-                store.try_query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
+                store.query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
             units.retain(|(position, ..)| position.unsigned_abs() < log_end);
             if units.is_empty() {
                 return Ok(bytes);
@@ -550,7 +550,7 @@ impl ScheduleMessageService {
         offset = self.correct(level, offset, range, generation);
         let units =
             self.store
-                .try_query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
+                .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
         let mut due: Vec<DelayedMessageRef> = Vec::new();
         let mut next = if units.is_empty() {
             NextStep::Idle
@@ -565,7 +565,7 @@ impl ScheduleMessageService {
             let is_own_log = matches!(target, DueMessageDestination::OwnLog);
             let timer_slot =
                 (is_early && is_own_log).then(|| self.timer_slot(phy_offset_and_size.0, due_at));
-            let timer_due_ms = timer_slot.flatten();
+            let timer_due_ms = timer_slot.transpose()?.flatten();
             if is_early && timer_due_ms.is_none() {
                 next = NextStep::At(due_at);
                 break;
@@ -603,15 +603,17 @@ impl ScheduleMessageService {
     }
 
     /// The slot of the message at this position, if it must and can become a timer message.
-    fn timer_slot(&self, position: u64, due_at: i64) -> Option<i64> {
-        let precision_ms = self.timer_precision_ms?;
-        if position >= self.expiring_log_end.load(Ordering::Relaxed) {
-            return None;
-        }
-        let bytes = self.store.record_at_known(position)?;
-        let properties = MessageRecordView::parse(&bytes).ok()?.properties;
-        (properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES)
-            .then(|| timer_slot(due_at, precision_ms))
+    fn timer_slot(&self, position: u64, due_at: i64) -> Result<Option<i64>, store::ReadError> {
+        let is_expiring = position < self.expiring_log_end.load(Ordering::Relaxed);
+        let Some(precision_ms) = self.timer_precision_ms.filter(|_| is_expiring) else {
+            return Ok(None);
+        };
+        let has_room = self.store.record_at_known(position)?.is_some_and(|bytes| {
+            MessageRecordView::parse(&bytes).is_ok_and(|record| {
+                record.properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES
+            })
+        });
+        Ok(has_room.then(|| timer_slot(due_at, precision_ms)))
     }
 
     /// If a message is due later than its whole delay from now, the clock was set back. Upstream's

@@ -297,7 +297,7 @@ impl TimerMessageService {
         let progress = *self.progress.lock();
         let unread = self
             .store
-            .try_query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1);
+            .query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1);
         let Ok(unread) = unread else {
             return false;
         };
@@ -465,7 +465,7 @@ impl TimerMessageService {
     }
 
     fn record(&self, phy_offset: u64) -> Result<Option<TimerIndexEntry>, ReadError> {
-        let record = self.store.try_record_at_known(phy_offset)?;
+        let record = self.store.record_at_known(phy_offset)?;
         Ok(record.and_then(|record| Some(TimerIndexEntry::from_record(&record)?.0)))
     }
 
@@ -796,9 +796,7 @@ impl TimerMessageService {
         // Read first: a record that arrives meanwhile lies behind it.
         let confirmed = self.store.confirm_offset();
         let offset = (progress.queue_offset).max(self.store.min_offset(TIMER_TOPIC, 0));
-        let unread = self
-            .store
-            .try_query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+        let unread = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
         let log_end = (unread.first()).map_or(confirmed, |(position, ..)| position.unsigned_abs());
         let precision = self.settings.precision_ms;
         progress.roll_back_clock(now.div_euclid(precision) * precision, log_end);
@@ -818,9 +816,7 @@ impl TimerMessageService {
         };
         let (min, max) = (queue.min_offset(), queue.max_offset());
         let unit = |offset| -> Result<_, ReadError> {
-            let units = self
-                .store
-                .try_query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+            let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
             Ok(units.first().map(|(position, ..)| position.unsigned_abs()))
         };
         if let Some((offset, position)) = work.last_indexed_record
@@ -837,7 +833,7 @@ impl TimerMessageService {
         }
         let units = self
             .store
-            .try_query_consume_queue(TIMER_TOPIC, 0, from, BATCH_MESSAGES)?;
+            .query_consume_queue(TIMER_TOPIC, 0, from, BATCH_MESSAGES)?;
         // A record is in its queue a moment before it is visible. Then its arrival wakes this
         // thread again.
         let places: Vec<(u64, u32)> = units
@@ -1236,9 +1232,7 @@ impl TimerMessageService {
         }
         let unit = |offset| -> Result<_, ReadError> {
             let min = self.store.min_offset(TIMER_TOPIC, 0);
-            let units = self
-                .store
-                .try_query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+            let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
             let unit = units.first().filter(|_| offset >= min);
             Ok(unit.map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
         };

@@ -18,7 +18,9 @@ pub(super) struct DueBatchIntent {
 impl DueBatchIntent {
     /// Those of the sources whose copies are in the log.
     pub(super) fn delivered(&self, store: &MessageStore) -> &[u64] {
-        let Some(intent) = store.record_at_known(self.phy_offset) else {
+        // After a failed read, the rest of the batch is delivered again.
+        let read = |position| store.record_at_known(position).ok().flatten();
+        let Some(intent) = read(self.phy_offset) else {
             return &[];
         };
         let Ok(appended_ms) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp) else {
@@ -26,13 +28,13 @@ impl DueBatchIntent {
         };
         let mut position = self.phy_offset + intent.len() as u64;
         let is_next = |source: &&u64| {
-            let mut copy = store.record_at_known(position);
+            let mut copy = read(position);
             if copy.is_none() {
                 // The rest of the segment may be padding.
                 position = position.next_multiple_of(store.segment_size());
-                copy = store.record_at_known(position);
+                copy = read(position);
             }
-            let (Some(copy), Some(source)) = (copy, store.record_at_known(**source)) else {
+            let (Some(copy), Some(source)) = (copy, read(**source)) else {
                 return false;
             };
             position += copy.len() as u64;

@@ -117,7 +117,7 @@ impl StateLog {
         let count = usize::try_from(offsets.end - from).unwrap_or(0);
         let units = self.store.query_consume_queue(STATE_TOPIC, 0, from, count);
         (from..)
-            .zip(units)
+            .zip(units.unwrap_or_default())
             .map(
                 |(queue_offset, (position, size, tags_code))| StateLogCqUnit {
                     queue_offset,
@@ -151,7 +151,7 @@ impl StateLog {
         mut each: impl FnMut(StateLogRow, u64),
     ) -> Result<(), StateRecordError> {
         for record in records {
-            let bytes = self.store.record_at_known(record.phy_offset);
+            let bytes = self.store.record_at_known(record.phy_offset).ok().flatten();
             let view = bytes
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok())

@@ -70,7 +70,7 @@ impl TransactionCheckService {
             while let Some(half) = halves.next_if(|half| !matches!(half, Ok(at) if *at >= op)) {
                 open.insert(half?);
             }
-            let record = store.try_record_at_known(op)?;
+            let record = store.record_at_known(op)?;
             if let Some(half) = record.as_deref().and_then(finished_position) {
                 open.remove(&half);
             }
@@ -85,7 +85,7 @@ impl TransactionCheckService {
     /// Apache's broker does not ask about the original when it gets the store back.
     fn move_to_half_queue(&self, position: u64) -> Result<(), PutError> {
         let broker = &*self.state;
-        let bytes = broker.store.try_record_at_known(position)?;
+        let bytes = broker.store.record_at_known(position)?;
         let record = bytes
             .as_deref()
             .and_then(|bytes| MessageRecordView::parse(bytes).ok());

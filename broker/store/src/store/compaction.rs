@@ -439,13 +439,15 @@ mod tests {
 
     /// All records from `from` on, as place, key and value.
     fn read(store: &MessageStore, queue: &ConsumeQueue, from: u64) -> Vec<(u64, String, String)> {
-        let units = store.query_consume_queue(queue.topic(), queue.queue_id(), 0, usize::MAX);
+        let units = store
+            .query_consume_queue(queue.topic(), queue.queue_id(), 0, usize::MAX)
+            .unwrap();
         units
             .into_iter()
             .map(|(at, ..)| at as u64)
             .filter(|at| *at >= from)
             .map(|at| {
-                let bytes = store.record_at(at).unwrap();
+                let bytes = store.record_at(at).unwrap().unwrap();
                 let record = StoredRecord::parse(&bytes, true).unwrap();
                 let properties = std::str::from_utf8(record.properties).unwrap();
                 let body = &bytes[88..88 + record.body_len];
@@ -477,7 +479,7 @@ mod tests {
                     break;
                 }
                 for record in newest.to_copy() {
-                    let bytes = store.record_at(record.phy_offset).unwrap();
+                    let bytes = store.record_at(record.phy_offset).unwrap().unwrap();
                     let old = StoredRecord::parse(&bytes, true).unwrap();
                     let properties = std::str::from_utf8(old.properties).unwrap();
                     let message = message(queue, properties, &bytes[88..88 + old.body_len]);

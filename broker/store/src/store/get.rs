@@ -235,7 +235,15 @@ impl MessageStore {
                 offset
             }
         };
-        let Some(queue) = self.find_queue(request.topic, request.queue_id) else {
+        let Ok(queue) = self.try_find_queue(request.topic, request.queue_id) else {
+            return NonBlockingGetOutcome::Done(GetMessageResult::without(
+                ServiceNotAvailable,
+                offset,
+                0,
+                0,
+            ));
+        };
+        let Some(queue) = queue else {
             return NonBlockingGetOutcome::Done(GetMessageResult::without(
                 NoMatchedLogicQueue,
                 corrected(0),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::commit_log::record;
 use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedCommitLogRecord, StoredRecord};
-use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
+use crate::consume_queue::{ConsumeQueue, CqUnit, try_partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
@@ -74,7 +74,7 @@ impl MessageStore {
                 found.push(if whole {
                     Some(place)
                 } else {
-                    let record = self.try_record_at_known(at)?;
+                    let record = self.record_at_known(at)?;
                     record
                         .filter(|r| r.len() == size as usize && record::is_valid(r, at))
                         .map(|record| {
@@ -91,18 +91,59 @@ impl MessageStore {
 
     /// The visible record at `phy_offset`, which may be any number, for example from a client. Only
     /// a record that its queue lists at this position is returned. May read from disk.
-    pub fn record_at(&self, phy_offset: u64) -> Option<Bytes> {
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn record_at(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
         let bytes = self.record_at_known(phy_offset)?;
-        let record = StoredRecord::parse(&bytes, false)?;
-        let queue = self.find_queue(record.topic, record.queue_id)?;
-        let unit = self.queues.unit(&queue, record.queue_offset)?;
-        is_unit_of(unit, &record).then_some(bytes)
+        let Some(record) = bytes.as_ref().and_then(|b| StoredRecord::parse(b, false)) else {
+            return Ok(None);
+        };
+        let Some(queue) = self.try_find_queue(record.topic, record.queue_id)? else {
+            return Ok(None);
+        };
+        let unit = self.read_unit(&queue, record.queue_offset)?;
+        let is_listed = unit.is_some_and(|unit| is_unit_of(unit, &record));
+        Ok(bytes.filter(|_| is_listed))
     }
 
-    /// Like [`MessageStore::try_record_at_known`], but a failed read gives `None`. Not for callers
-    /// that give a message up then.
-    pub fn record_at_known(&self, phy_offset: u64) -> Option<Bytes> {
-        self.try_record_at_known(phy_offset).ok().flatten()
+    /// Appends bytes of the log to `out`. Returns false if the log does not have them.
+    fn read_if_present(
+        &self,
+        phy_offset: u64,
+        len: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, ReadError> {
+        match self.read_log(phy_offset, len, out) {
+            Err(StoreError::Io { source, .. }) => {
+                Err(self.log.read_errors.of_log(phy_offset, source))
+            }
+            result => Ok(result.is_ok()),
+        }
+    }
+
+    /// Appends up to `count` units to `out`; none from a missing or damaged part of the queue.
+    fn read_units(
+        &self,
+        queue: &ConsumeQueue,
+        offset: i64,
+        count: usize,
+        out: &mut Vec<CqUnit>,
+    ) -> Result<(), ReadError> {
+        match self.queues.units(queue, offset, count, out) {
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => {
+                let errors = &self.log.read_errors;
+                Err(errors.of_queue(queue.topic(), queue.queue_id(), error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn read_unit(&self, queue: &ConsumeQueue, offset: i64) -> Result<Option<CqUnit>, ReadError> {
+        let mut one = Vec::with_capacity(1);
+        self.read_units(queue, offset, 1, &mut one)?;
+        Ok(one.pop())
     }
 
     /// The visible record at a position that the store itself has reported, in a queue, an index or
@@ -111,17 +152,12 @@ impl MessageStore {
     /// # Errors
     ///
     /// If a file cannot be read now.
-    pub fn try_record_at_known(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
+    pub fn record_at_known(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
         let visible = self.confirm_offset().saturating_sub(phy_offset);
         if phy_offset < self.min_phy_offset() || visible < END_FILE_MIN_BLANK {
             return Ok(None);
         }
-        let read = |len, out: &mut Vec<u8>| match self.read_log(phy_offset, len, out) {
-            Err(StoreError::Io { source, .. }) => {
-                Err(self.log.read_errors.of_log(phy_offset, source))
-            }
-            result => Ok(result.is_ok()),
-        };
+        let read = |len, out: &mut Vec<u8>| self.read_if_present(phy_offset, len, out);
         let mut bytes = Vec::new();
         if !read(END_FILE_MIN_BLANK as usize, &mut bytes)? {
             return Ok(None);
@@ -138,7 +174,7 @@ impl MessageStore {
     }
 
     /// The record at this offset of a queue, or the queue's first if it begins later. `None` as for
-    /// [`MessageStore::try_record_at_known`].
+    /// [`MessageStore::record_at_known`].
     ///
     /// # Errors
     ///
@@ -149,11 +185,9 @@ impl MessageStore {
         queue_id: i32,
         offset: i64,
     ) -> Result<Option<Bytes>, ReadError> {
-        let unit = self
-            .try_query_consume_queue(topic, queue_id, offset, 1)?
-            .pop();
+        let unit = self.query_consume_queue(topic, queue_id, offset, 1)?.pop();
         let position = unit.and_then(|(position, ..)| u64::try_from(position).ok());
-        position.map_or(Ok(None), |position| self.try_record_at_known(position))
+        position.map_or(Ok(None), |position| self.record_at_known(position))
     }
 
     /// Like [`MessageStore::record_at`], but only from memory. Never reads a file.
@@ -225,7 +259,7 @@ impl MessageStore {
         QueryMessageResult {
             records: found
                 .into_iter()
-                .filter_map(|phy_offset| self.record_at_known(phy_offset))
+                .filter_map(|phy_offset| self.record_at_known(phy_offset).ok().flatten())
                 .filter(wanted)
                 .take_while(fits)
                 .collect(),
@@ -240,74 +274,82 @@ impl MessageStore {
             .unit(queue, queue_offset)
             .filter(|u| !u.is_filler())?;
         self.store_time_at_phy(u64::try_from(unit.phy_offset).ok()?)
+            .ok()?
     }
 
     /// Store timestamp of the first readable record at or after a queue offset. `None` if it is
     /// before the start of the log.
-    fn store_time_from(&self, queue: &ConsumeQueue, mut queue_offset: i64) -> Option<i64> {
+    fn store_time_from(
+        &self,
+        queue: &ConsumeQueue,
+        mut queue_offset: i64,
+    ) -> Result<Option<i64>, ReadError> {
         const STEP: usize = 1024;
         let mut units = Vec::new();
         while queue_offset < queue.max_offset() {
             units.clear();
-            self.queues
-                .units(queue, queue_offset, STEP, &mut units)
-                .ok()?;
+            self.read_units(queue, queue_offset, STEP, &mut units)?;
             for unit in units.iter().filter(|unit| !unit.is_filler()) {
-                let mut phy_offset = u64::try_from(unit.phy_offset).ok()?;
-                if phy_offset < self.min_phy_offset() {
-                    return None;
-                }
+                let position = u64::try_from(unit.phy_offset).ok();
+                let Some(mut phy_offset) = position.filter(|at| *at >= self.min_phy_offset())
+                else {
+                    return Ok(None);
+                };
                 while self.log.is_lost(phy_offset) {
                     phy_offset =
                         phy_offset - phy_offset % self.log.segment_size() + self.log.segment_size();
                 }
-                let time = self.store_time_at_phy(phy_offset);
+                let time = self.store_time_at_phy(phy_offset)?;
                 if time.is_some() {
-                    return time;
+                    return Ok(time);
                 }
             }
             queue_offset += units.len().max(1) as i64;
         }
-        None
+        Ok(None)
     }
 
-    fn store_time_at_phy(&self, phy_offset: u64) -> Option<i64> {
+    fn store_time_at_phy(&self, phy_offset: u64) -> Result<Option<i64>, ReadError> {
         if phy_offset < self.min_phy_offset() || phy_offset >= self.confirm_offset() {
-            return None;
+            return Ok(None);
         }
         let mut head = Vec::with_capacity(record::STORE_TIMESTAMP_HEAD);
-        self.read_log(phy_offset, record::STORE_TIMESTAMP_HEAD, &mut head)
-            .ok()?;
-        record::store_timestamp(&head)
+        if !self.read_if_present(phy_offset, record::STORE_TIMESTAMP_HEAD, &mut head)? {
+            return Ok(None);
+        }
+        Ok(record::store_timestamp(&head))
     }
 
     /// Finds a queue offset by time. Returns 0 if the queue is unknown or empty. May read from
     /// disk.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
     pub fn offset_by_time(
         &self,
         topic: &str,
         queue_id: i32,
         timestamp: i64,
         boundary: BoundaryType,
-    ) -> i64 {
-        let Some(queue) = self.find_queue(topic, queue_id) else {
-            return 0;
+    ) -> Result<i64, ReadError> {
+        let Some(queue) = self.try_find_queue(topic, queue_id)? else {
+            return Ok(0);
         };
         let (min, max) = (queue.min_offset(), queue.max_offset());
         if max <= min {
-            return 0;
+            return Ok(0);
         }
         // Records before the start of the log count as old. A lost record counts with the time of
         // the next one.
         let before = |limit: &dyn Fn(i64) -> bool| {
-            partition(min, max, |i| {
-                Ok(self.store_time_from(&queue, i).is_none_or(limit))
+            try_partition(min, max, |i| {
+                Ok(self.store_time_from(&queue, i)?.is_none_or(limit))
             })
-            .unwrap_or(min)
         };
         match boundary {
             BoundaryType::Lower => before(&|time| time < timestamp),
-            BoundaryType::Upper => (before(&|time| time <= timestamp) - 1).max(min),
+            BoundaryType::Upper => Ok((before(&|time| time <= timestamp)? - 1).max(min)),
         }
     }
 
@@ -332,19 +374,25 @@ impl MessageStore {
     /// was deleted. A consumer that has read further than the queue goes has seen messages that are
     /// lost, but none of those. `None` if that was long ago: then such an offset has another
     /// reason. May read from disk.
-    pub fn first_offset_since_promotion(&self, queue: &ConsumeQueue) -> Option<i64> {
-        let (log_end, when) = (*self.takeover_offset_and_time.lock())?;
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn first_offset_since_promotion(
+        &self,
+        queue: &ConsumeQueue,
+    ) -> Result<Option<i64>, ReadError> {
+        let Some((log_end, when)) = *self.takeover_offset_and_time.lock() else {
+            return Ok(None);
+        };
         if self.clock.monotonic().saturating_sub(when) > CONSUMER_RECONNECT_WINDOW {
-            return None;
+            return Ok(None);
         }
         let is_older = |offset| {
-            let unit = self.queues.unit(queue, offset);
-            unit.is_none_or(|unit| u64::try_from(unit.phy_offset).is_ok_and(|at| at < log_end))
+            let unit = self.read_unit(queue, offset)?;
+            Ok(unit.is_none_or(|unit| u64::try_from(unit.phy_offset).is_ok_and(|at| at < log_end)))
         };
-        partition(queue.min_offset(), queue.max_offset(), |offset| {
-            Ok(is_older(offset))
-        })
-        .ok()
+        try_partition(queue.min_offset(), queue.max_offset(), is_older).map(Some)
     }
 
     /// Store timestamp of the record at a queue offset; None if it is not there.
@@ -357,16 +405,32 @@ impl MessageStore {
         let Some(queue) = self.find_queue(topic, queue_id) else {
             return -1;
         };
-        self.store_time_from(&queue, queue.min_offset())
-            .unwrap_or(-1)
+        let time = self.store_time_from(&queue, queue.min_offset());
+        time.ok().flatten().unwrap_or(-1)
     }
 
     /// Store timestamp of the log's first record, or -1.
     pub fn earliest_message_time(&self) -> i64 {
-        self.store_time_at_phy(self.min_phy_offset()).unwrap_or(-1)
+        let time = self.store_time_at_phy(self.min_phy_offset());
+        time.ok().flatten().unwrap_or(-1)
     }
 
-    /// The offset that the queue's next visible record will have; 0 if the queue is unknown.
+    /// The minimum and the maximum offset of a queue; zeros if it is unknown.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn offset_range(&self, topic: &str, queue_id: i32) -> Result<(i64, i64), ReadError> {
+        if queue_id == 0 && self.is_light_queue(topic) {
+            let info = self.light_queue(topic);
+            return Ok(info.map_or((0, 0), |info| (info.min_offset, info.max_offset)));
+        }
+        let queue = self.try_find_queue(topic, queue_id)?;
+        Ok(queue.map_or((0, 0), |queue| (queue.min_offset(), queue.max_offset())))
+    }
+
+    /// The offset that the queue's next visible record will have; 0 if the queue is unknown. If it
+    /// may not be loaded yet, decide by [`MessageStore::offset_range`].
     pub fn max_offset(&self, topic: &str, queue_id: i32) -> i64 {
         if queue_id == 0 && self.is_light_queue(topic) {
             return self.light_queue(topic).map_or(0, |info| info.max_offset);
@@ -375,7 +439,8 @@ impl MessageStore {
             .map_or(0, |queue| queue.max_offset())
     }
 
-    /// Offset of the oldest message that a queue still has; 0 for an unknown queue.
+    /// Offset of the oldest message that a queue still has; 0 for an unknown queue. If it may not
+    /// be loaded yet, decide by [`MessageStore::offset_range`].
     pub fn min_offset(&self, topic: &str, queue_id: i32) -> i64 {
         if queue_id == 0 && self.is_light_queue(topic) {
             return self.light_queue(topic).map_or(0, |info| info.min_offset);
@@ -384,52 +449,27 @@ impl MessageStore {
             .map_or(0, |queue| queue.min_offset())
     }
 
-    /// Like [`MessageStore::try_query_consume_queue`], but a failed read gives no units. Not for
-    /// callers that give a message up then.
-    pub fn query_consume_queue(
-        &self,
-        topic: &str,
-        queue_id: i32,
-        offset: i64,
-        count: usize,
-    ) -> Vec<(i64, i32, i64)> {
-        self.try_query_consume_queue(topic, queue_id, offset, count)
-            .unwrap_or_default()
-    }
-
     /// Returns units as `(phy_offset, size, tags_code)`, starting at `offset`. They end before a
     /// missing or damaged part of the queue.
     ///
     /// # Errors
     ///
     /// If a file cannot be read now.
-    pub fn try_query_consume_queue(
+    pub fn query_consume_queue(
         &self,
         topic: &str,
         queue_id: i32,
         offset: i64,
         count: usize,
     ) -> Result<Vec<(i64, i32, i64)>, ReadError> {
-        let queue = match self.queues.find(topic, queue_id) {
-            Ok(Some(queue)) => queue,
-            Ok(None) => return Ok(Vec::new()),
-            Err(StoreError::Io { source, .. } | StoreError::Sync { source, .. }) => {
-                return Err(self.log.read_errors.of_queue(topic, queue_id, source));
-            }
-            Err(error) => {
-                tracing::error!(topic, queue_id, %error, "a consume queue is damaged");
-                return Ok(Vec::new());
-            }
+        let Some(queue) = self.try_find_queue(topic, queue_id)? else {
+            return Ok(Vec::new());
         };
         let mut units = Vec::new();
         let mut next = offset.max(queue.min_offset());
         while units.len() < count {
             let held = units.len();
-            if let Err(error) = self.queues.units(&queue, next, count - held, &mut units)
-                && error.kind() != io::ErrorKind::InvalidData
-            {
-                return Err(self.log.read_errors.of_queue(topic, queue_id, error));
-            }
+            self.read_units(&queue, next, count - held, &mut units)?;
             if units.len() == held {
                 break;
             }

@@ -56,7 +56,11 @@ fn a_topic_that_is_made_again_is_new_to_consumers_that_have_read_the_old_one() {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(BEGIN);
     let store = open_at(small(dir.path()), Arc::clone(&clock));
-    let first_new = |topic| store.first_offset_since_promotion(&store.queue(topic, 0).unwrap());
+    let first_new = |topic| {
+        store
+            .first_offset_since_promotion(&store.queue(topic, 0).unwrap())
+            .unwrap()
+    };
     put(&store, "other", 0, b"old");
     store.record_promotion();
     put(&store, "other", 0, b"new");
@@ -183,7 +187,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
     store.on_arrival(Box::new(move |batch| {
         for arrival in batch {
             let store = weak.upgrade().unwrap();
-            assert!(store.record_at(arrival.phy_offset).is_some());
+            assert!(store.record_at(arrival.phy_offset).unwrap().is_some());
             assert!(arrival.queue.max_offset() > arrival.queue_offset);
             to.lock().unwrap().push(arrival.queue_offset);
         }
@@ -321,19 +325,48 @@ fn keys_and_times_find_their_records() {
     assert_eq!(offsets(&store, "k7", 12_000, 13_999), [307, 207]);
     assert_eq!(offsets(&store, "common", 0, i64::MAX).len(), 64);
     assert!(store.query("u", "k7", 64, 0, i64::MAX).records.is_empty());
-    assert_eq!(store.offset_by_time("t", 0, 10_055, BoundaryType::Lower), 6);
-    assert_eq!(store.offset_by_time("t", 0, 10_055, BoundaryType::Upper), 5);
-    assert_eq!(store.offset_by_time("t", 0, 10_050, BoundaryType::Lower), 5);
     assert_eq!(
-        store.offset_by_time("t", 0, 99_999, BoundaryType::Lower),
+        store
+            .offset_by_time("t", 0, 10_055, BoundaryType::Lower)
+            .unwrap(),
+        6
+    );
+    assert_eq!(
+        store
+            .offset_by_time("t", 0, 10_055, BoundaryType::Upper)
+            .unwrap(),
+        5
+    );
+    assert_eq!(
+        store
+            .offset_by_time("t", 0, 10_050, BoundaryType::Lower)
+            .unwrap(),
+        5
+    );
+    assert_eq!(
+        store
+            .offset_by_time("t", 0, 99_999, BoundaryType::Lower)
+            .unwrap(),
         500
     );
     assert_eq!(
-        store.offset_by_time("t", 0, 99_999, BoundaryType::Upper),
+        store
+            .offset_by_time("t", 0, 99_999, BoundaryType::Upper)
+            .unwrap(),
         499
     );
-    assert_eq!(store.offset_by_time("t", 0, 0, BoundaryType::Lower), 0);
-    assert_eq!(store.offset_by_time("t", 9, 0, BoundaryType::Lower), 0);
+    assert_eq!(
+        store
+            .offset_by_time("t", 0, 0, BoundaryType::Lower)
+            .unwrap(),
+        0
+    );
+    assert_eq!(
+        store
+            .offset_by_time("t", 9, 0, BoundaryType::Lower)
+            .unwrap(),
+        0
+    );
     assert_eq!(
         (
             store.earliest_store_time("t", 0),
@@ -380,9 +413,12 @@ fn only_a_record_that_its_queue_lists_is_found_by_its_position() {
     let [kept, unlisted] = ["kept", "deleted"].map(|topic| put(&store, topic, 0, b"a").phy_offset);
     store.delete_topic("deleted").unwrap();
     for _ in 0..2 {
-        assert!(store.record_at(kept).is_some() && store.record_in_memory(kept).is_some());
-        assert!(store.record_at_known(unlisted).is_some());
-        assert!(store.record_at(unlisted).is_none() && store.record_in_memory(unlisted).is_none());
+        assert!(store.record_at(kept).unwrap().is_some() && store.record_in_memory(kept).is_some());
+        assert!(store.record_at_known(unlisted).unwrap().is_some());
+        assert!(
+            store.record_at(unlisted).unwrap().is_none()
+                && store.record_in_memory(unlisted).is_none()
+        );
         // The same place in the queue now belongs to another record.
         put(&store, "deleted", 0, b"b");
     }

@@ -71,15 +71,19 @@ fn ask(store: &MessageStore) {
                 }
                 offset = result.next_begin_offset;
             }
-            store.query_consume_queue(&topic, queue_id, min, 100);
-            store.offset_by_time(&topic, queue_id, 1, Default::default());
+            store
+                .query_consume_queue(&topic, queue_id, min, 100)
+                .unwrap();
+            store
+                .offset_by_time(&topic, queue_id, 1, Default::default())
+                .unwrap();
             store.earliest_store_time(&topic, queue_id);
         }
     }
     for key in 0..20 {
         store.query("t", &format!("k{key}"), 64, 0, i64::MAX);
     }
-    store.record_at(store.min_phy_offset());
+    store.record_at(store.min_phy_offset()).unwrap();
 }
 
 #[test]

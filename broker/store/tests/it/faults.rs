@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use store::{Disk, FlushDiskType, MessageStore, NotWritableReason, PutError, RealDisk};
+use store::{
+    BoundaryType, Disk, FlushDiskType, GetMessageStatus, MessageStore, NotWritableReason, PutError,
+    RealDisk,
+};
 
 use crate::common::*;
 
@@ -19,9 +22,17 @@ struct FaultyDisk {
     /// Syncs wait while this is set.
     stall: AtomicBool,
     has_stalled: AtomicBool,
+    reads_fail: AtomicBool,
 }
 
 impl Disk for FaultyDisk {
+    fn read_at(&self, file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        if self.reads_fail.load(Ordering::SeqCst) {
+            return Err(io::Error::from_raw_os_error(5));
+        }
+        RealDisk.read_at(file, buffer, position)
+    }
+
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         match self.write.load(Ordering::SeqCst) {
             1 => {
@@ -301,4 +312,49 @@ fn a_log_is_given_up_on_a_full_disk() {
     wait(|| store.writable().is_ok());
     crash(store);
     assert_eq!(open(config).last_entry(), entry);
+}
+
+/// A store whose queue `t` has two messages, which are only on disk, and is not loaded.
+fn restarted(root: &std::path::Path) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
+    let (_, store) = faulty(root, FlushDiskType::AsyncFlush);
+    put(&store, "t", 0, b"one");
+    put(&store, "t", 0, b"two");
+    put(&store, "other", 0, b"last");
+    store.shutdown();
+    drop(store);
+    let disk = Arc::new(FaultyDisk::default());
+    let mut config = small(root);
+    config.background_threads = false;
+    let clock = TestClock::at(1_700_000_000_000);
+    let store = MessageStore::open_with_disk(config, clock, disk.clone()).unwrap();
+    assert_eq!(store.cached_end_offset("t", 0), None);
+    (disk, store)
+}
+
+#[test]
+fn a_queue_whose_load_fails_does_not_count_as_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = restarted(dir.path());
+    disk.reads_fail.store(true, Ordering::SeqCst);
+    assert!(store.offset_range("t", 0).is_err());
+    assert!(store.load_queues(["t"]).is_err());
+    let (result, ..) = get(&store, &request("t", 0, 1, 1));
+    assert_eq!(result.status, GetMessageStatus::ServiceNotAvailable);
+    assert_eq!(result.next_begin_offset, 1);
+    disk.reads_fail.store(false, Ordering::SeqCst);
+    assert_eq!(store.offset_range("t", 0).unwrap(), (0, 2));
+}
+
+#[test]
+fn a_search_by_time_or_position_reports_a_failed_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = restarted(dir.path());
+    store.load_queues(["t"]).unwrap();
+    let first = || store.offset_by_time("t", 0, 0, BoundaryType::Lower);
+    disk.reads_fail.store(true, Ordering::SeqCst);
+    assert!(first().is_err());
+    assert!(store.record_at(0).is_err());
+    disk.reads_fail.store(false, Ordering::SeqCst);
+    assert_eq!(first().unwrap(), 0);
+    assert!(store.record_at(0).unwrap().is_some());
 }

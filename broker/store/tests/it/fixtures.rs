@@ -80,7 +80,9 @@ fn read_queue(store: &MessageStore, topic: &str, queue_id: i32) -> Vec<ObservedM
     while offset < store.max_offset(topic, queue_id) {
         let (result, bytes, _) = get(store, &request(topic, queue_id, offset, 32));
         assert_eq!(result.status, GetMessageStatus::Found);
-        let units = store.query_consume_queue(topic, queue_id, offset, result.count as usize);
+        let units = store
+            .query_consume_queue(topic, queue_id, offset, result.count as usize)
+            .unwrap();
         for (record, unit) in records(&bytes).into_iter().zip(units) {
             assert_eq!((i64_at(record, 28), record.len() as i32), (unit.0, unit.1));
             seen.push(look(record, unit.2));
@@ -141,7 +143,7 @@ fn check(store: &MessageStore, expect: &Value) {
             message["storeTimestamp"].as_i64().unwrap()
         );
         assert_eq!(
-            store.record_at(seen.phy_offset as u64).unwrap(),
+            store.record_at(seen.phy_offset as u64).unwrap().unwrap(),
             seen.record
         );
     }
@@ -253,12 +255,13 @@ fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     let upstream = UpstreamTimerFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
-    let read =
-        |phy_offset: u64, _| Some(TimerIndexEntry::from_record(&store.record_at(phy_offset)?)?.0);
+    let read = |phy_offset: u64, _| {
+        Some(TimerIndexEntry::from_record(&store.record_at(phy_offset).unwrap()?)?.0)
+    };
     let (mut units, read_time) = upstream.read(checkpoint.read_time_ms, &read).unwrap();
     assert_eq!(read_time, 1_797_550_900_000);
     units.sort_by_key(|unit| unit.phy_offset);
-    let queue = store.query_consume_queue(TIMER_TOPIC, 0, 0, 100);
+    let queue = store.query_consume_queue(TIMER_TOPIC, 0, 0, 100).unwrap();
     let expected: Vec<TimerIndexEntry> = queue[5..]
         .iter()
         .map(|(phy_offset, ..)| read(phy_offset.unsigned_abs(), 0).unwrap())

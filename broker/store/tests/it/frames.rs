@@ -423,7 +423,7 @@ fn a_topic_that_is_made_anew_is_read_from_its_begin_though_a_late_record_came_fi
     for store in [&store, &follower] {
         let queue = store.find_queue("t", 0).unwrap();
         assert_eq!((queue.min_offset(), queue.max_offset()), (0, 2));
-        assert_eq!(store.query_consume_queue("t", 0, 0, 5).len(), 2);
+        assert_eq!(store.query_consume_queue("t", 0, 0, 5).unwrap().len(), 2);
     }
 }
 

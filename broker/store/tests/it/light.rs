@@ -245,9 +245,11 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
     );
     assert_eq!(files_in(&dir.path().join("lightqueues")).len(), 1);
     for offset in [0, 14, 15, 16, 255, 256, 1234, 4094, 4095, 4096, 4199] {
-        let units = store.query_consume_queue(QUEUES[0], 0, offset, 1);
+        let units = store.query_consume_queue(QUEUES[0], 0, offset, 1).unwrap();
         assert_eq!(units[0].0 as u64, sent[offset as usize]);
-        let found = store.offset_by_time(QUEUES[0], 0, 1000 + offset, BoundaryType::Lower);
+        let found = store
+            .offset_by_time(QUEUES[0], 0, 1000 + offset, BoundaryType::Lower)
+            .unwrap();
         assert_eq!(found, offset);
         let lite = store.light_queue(&format!("%LMQ%$t${offset}")).unwrap();
         assert_eq!(lite.last_store_timestamp, 1000 + offset);

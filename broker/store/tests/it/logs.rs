@@ -189,7 +189,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
         (GetMessageStatus::OffsetTooSmall, min)
     );
     assert!(store.query("t", "k3", 9, 0, i64::MAX).records.is_empty());
-    assert!(store.record_at(0).is_none());
+    assert!(store.record_at(0).unwrap().is_none());
     wait(|| {
         fs::read_dir(dir.path().join("consumequeue/t/0"))
             .unwrap()

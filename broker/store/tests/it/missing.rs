@@ -76,7 +76,9 @@ fn log_file(root: &Path, nth: u64) -> PathBuf {
 
 /// Offset for reading from a given second. One message is stored per second.
 fn offset_of_second(store: &MessageStore, second: usize) -> i64 {
-    store.offset_by_time("t", 0, START_MS + 1000 * second as i64, BoundaryType::Lower)
+    store
+        .offset_by_time("t", 0, START_MS + 1000 * second as i64, BoundaryType::Lower)
+        .unwrap()
 }
 
 /// Returns the messages that a consumer gets if it starts at `offset` and follows the offsets in

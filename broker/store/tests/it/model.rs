@@ -129,7 +129,7 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     }
     if let Some(known) = model.last() {
         assert_eq!(
-            body(&store.record_at(known.phy_offset).unwrap()),
+            body(&store.record_at(known.phy_offset).unwrap().unwrap()),
             known.body
         );
     }

@@ -259,7 +259,7 @@ async fn a_send_is_answered_as_its_mode_promises() {
             let sent = client.send("T", "a", SystemProperties::default()).await;
             let flushed = store.watermarks().flushed.cast_signed();
             assert_eq!(sent.status.unwrap().code, expected);
-            assert!(store.query_consume_queue("T", 0, offset, 1)[0].0 < flushed);
+            assert!(store.query_consume_queue("T", 0, offset, 1).unwrap()[0].0 < flushed);
         }
         rig.stop().await;
     }
@@ -407,6 +407,7 @@ async fn only_a_broker_may_name_a_principal_and_the_request_is_authorized_as_tha
         .state
         .store
         .record_at(position.cast_unsigned())
+        .unwrap()
         .unwrap();
     assert_eq!(
         MessageRecordView::parse(&record)
