@@ -591,11 +591,20 @@ impl BrokerState {
 
     /// Whether the message at this offset is so close to the end of the log that it counts as being
     /// in memory; `None` if there is no message. May read from disk.
-    pub fn is_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<bool> {
+    pub fn is_in_memory(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+    ) -> Result<Option<bool>, store::ReadError> {
         let units = self.store.query_consume_queue(topic, queue_id, offset, 1);
-        let position = u64::try_from(units.ok()?.first()?.0).ok()?;
-        let behind = self.store.written_offset().saturating_sub(position);
-        Some(behind <= self.node.in_memory_bytes())
+        Ok(units?.first().map(|(position, ..)| {
+            let behind = self
+                .store
+                .written_offset()
+                .saturating_sub(position.unsigned_abs());
+            behind <= self.node.in_memory_bytes()
+        }))
     }
 
     /// Whether the broker accepts sends. The store may still refuse them.

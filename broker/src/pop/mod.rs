@@ -507,7 +507,9 @@ fn first_offset(
         return min.min(max);
     }
     // If the queue is young, the consumer was probably started before its first message.
-    if min <= 0 && broker.is_in_memory(queue.topic(), id.id, 0) == Some(true) {
+    // After a failed read nothing is skipped.
+    let is_young = || broker.is_in_memory(queue.topic(), id.id, 0);
+    if min <= 0 && matches!(is_young(), Ok(Some(true)) | Err(_)) {
         0
     } else {
         // The last message may have arrived after the consumer's start.

@@ -110,7 +110,7 @@ pub(crate) fn query_consumer_offset(
     if min >= max {
         return offset_answer(max);
     }
-    if min <= 0 && broker.is_in_memory(topic, queue_id, 0) == Some(true) {
+    if min <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true) {
         return offset_answer(0);
     }
     Err(not_found(

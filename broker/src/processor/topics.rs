@@ -325,6 +325,7 @@ pub(crate) fn get_topic_stats_info(
         .topics
         .get(name)
         .ok_or_else(|| RequestError::topic_absent(name))?;
+    broker.store.load_queues([name])?;
     let queue = |queue_id| {
         let (min, max) = (
             broker.store.min_offset(name, queue_id).max(0),

@@ -230,7 +230,9 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> 
         && broker
             .cold_reads
             .is_over_limit(&job.group, cold_read_limits(&config), now)
-        && broker.is_in_memory(job.topic.name(), job.queue.queue_id(), job.offset) == Some(false)
+        && broker
+            .is_in_memory(job.topic.name(), job.queue.queue_id(), job.offset)
+            .is_ok_and(|found| found == Some(false))
 }
 
 /// Slows down a group that has read too much. A push consumer is told to try again later. A pull

@@ -1,5 +1,8 @@
 //! Reads of the log fail for a while. Afterwards every message must still arrive.
 
+use broker_core::leadership::Leadership;
+use broker_core::state_log::StateRecordError;
+
 use super::checks::popping_groups;
 use super::history::History;
 use super::producers::LONG_DELAY_MS;
@@ -79,4 +82,24 @@ fn popped_messages_survive_failed_reads() {
 #[test]
 fn consumers_skip_nothing_after_failed_reads() {
     check_nothing_is_lost(History::send_plain, pop_all);
+}
+
+#[test]
+fn no_master_writes_behind_state_records_that_it_cannot_read() {
+    for is_repaired in [false, true] {
+        let mut history = History::new(SEED);
+        history.install();
+        history.stop_master();
+        let state = &history.master().state;
+        state.state_log.end_writing();
+        history.master_volume.set_reads_fail(true);
+        assert_eq!(
+            state.state_log.catch_up(),
+            Err(StateRecordError::Unreadable)
+        );
+        assert!(state.state_log.is_attached());
+        history.master_volume.set_reads_fail(!is_repaired);
+        let _prepared = Leadership::of(state).prepare();
+        assert_eq!(state.store.writable().is_ok(), is_repaired);
+    }
 }

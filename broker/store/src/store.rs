@@ -787,7 +787,8 @@ impl MessageStore {
         self.flushed_offset() >= position
     }
 
-    pub(crate) fn poison(&self, reason: String) {
+    /// Refuses all writes until the broker is restarted.
+    pub fn poison(&self, reason: String) {
         self.flush_mark.record_failure();
         {
             let mut poison = self.poison_reason.lock();

@@ -5,7 +5,7 @@
 //! messages have waited, and ends with the progress. The next master skips those that are there.
 
 use protocol::message::MessageRecordView;
-use store::MessageStore;
+use store::{MessageStore, ReadError};
 
 /// The first record of a batch of due messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,39 +17,41 @@ pub(super) struct DueBatchIntent {
 
 impl DueBatchIntent {
     /// Those of the sources whose copies are in the log.
-    pub(super) fn delivered(&self, store: &MessageStore) -> &[u64] {
-        // After a failed read, the rest of the batch is delivered again.
-        let read = |position| store.record_at_known(position).ok().flatten();
-        let Some(intent) = read(self.phy_offset) else {
-            return &[];
+    pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
+        let Some(intent) = store.record_at_known(self.phy_offset)? else {
+            return Ok(&[]);
         };
         let Ok(appended_ms) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp) else {
-            return &[];
+            return Ok(&[]);
         };
         let mut position = self.phy_offset + intent.len() as u64;
-        let is_next = |source: &&u64| {
-            let mut copy = read(position);
+        let mut count = 0;
+        for source in &self.source_phy_offsets {
+            let mut copy = store.record_at_known(position)?;
             if copy.is_none() {
                 // The rest of the segment may be padding.
                 position = position.next_multiple_of(store.segment_size());
-                copy = read(position);
+                copy = store.record_at_known(position)?;
             }
-            let (Some(copy), Some(source)) = (copy, read(**source)) else {
-                return false;
+            let (Some(copy), Some(source)) = (copy, store.record_at_known(*source)?) else {
+                break;
             };
             position += copy.len() as u64;
             // An earlier master may have appended other messages behind the cut.
             let parsed = MessageRecordView::parse(&copy).ok();
-            parsed
+            let is_copy = parsed
                 .zip(MessageRecordView::parse(&source).ok())
                 .is_some_and(|(copy, source)| {
                     copy.store_timestamp == appended_ms
                         && copy.born_timestamp == source.born_timestamp
                         && copy.born_host == source.born_host
                         && copy.body == source.body
-                })
-        };
-        let count = self.source_phy_offsets.iter().take_while(is_next).count();
-        &self.source_phy_offsets[..count]
+                });
+            if !is_copy {
+                break;
+            }
+            count += 1;
+        }
+        Ok(&self.source_phy_offsets[..count])
     }
 }

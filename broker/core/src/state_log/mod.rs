@@ -273,22 +273,30 @@ impl StateLog {
     /// The queue offset behind the last visible record.
     pub fn end_offset(&self) -> i64 {
         let mut end = self.store.max_offset(STATE_TOPIC, 0);
-        // A record is in its queue a moment before it is visible.
+        // A record is in its queue a moment before it is visible. Its entry is in memory then.
         let is_hidden = |last: &StateLogCqUnit| !self.store.is_visible(last.phy_offset, last.size);
-        while self.records(end - 1..end).first().is_some_and(is_hidden) {
+        while self
+            .records(end - 1..end)
+            .is_ok_and(|last| last.iter().any(is_hidden))
+        {
             end -= 1;
         }
         end
     }
 
     /// Applies the rest of the log and makes this broker the writer. In between, `prepare` corrects
-    /// the tables and returns the progress with which delivery continues.
+    /// the tables and returns the progress with which delivery continues. If a read fails, so does
+    /// the store.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayedDeliveryProgress) {
         let mut inner = self.inner.lock();
         // A detached state has passed over changes that may be newer.
         self.must_reload
             .fetch_or(inner.snapshot_range.is_none(), Ordering::AcqRel);
-        self.catch_up_or_detach(&mut inner);
+        // A master that continued with an older state would overwrite what was acknowledged.
+        let fail = || self.store.poison(StateRecordError::Unreadable.to_string());
+        if !self.catch_up_or_detach(&mut inner) {
+            fail();
+        }
         // A leader that was only thought to be deposed has records that are not committed yet.
         let appended = self.store.cached_end_offset(STATE_TOPIC, 0);
         inner.needs_snapshot |= appended.is_some_and(|end| end != self.end_offset());
@@ -308,9 +316,10 @@ impl StateLog {
             inner.logged_progress = DelayedDeliveryProgress::default();
             self.delivered_phy_offsets.write().clear();
         } else if let Some(intent) = open_delivery {
-            self.delivered_phy_offsets
-                .write()
-                .extend(intent.delivered(&self.store));
+            match intent.delivered(&self.store) {
+                Ok(delivered) => self.delivered_phy_offsets.write().extend(delivered),
+                Err(_) => fail(),
+            }
             inner.needs_snapshot = true;
         }
         let escaped = self.escaped.take();

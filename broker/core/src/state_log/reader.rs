@@ -19,16 +19,23 @@ impl StateLog {
     ///
     /// # Errors
     ///
-    /// If a record cannot be read. Nothing is applied then, and the state is detached.
+    /// If a record cannot be read. Nothing is applied then. The next call repeats a failed read;
+    /// after any other error the state is detached.
     pub fn catch_up(&self) -> Result<(), StateRecordError> {
         self.apply_new_records(&mut self.inner.lock())
     }
 
-    /// [`Self::catch_up`] for callers that continue with a detached state.
-    pub(super) fn catch_up_or_detach(&self, inner: &mut StateLogInner) {
-        if let Err(error) = self.apply_new_records(inner) {
-            tracing::error!(%error, "offsets and progress do not follow the log until its next snapshot");
+    /// [`Self::catch_up`] for callers that continue with a detached state. Returns false after a
+    /// failed read.
+    pub(super) fn catch_up_or_detach(&self, inner: &mut StateLogInner) -> bool {
+        match self.apply_new_records(inner) {
+            Ok(()) => {}
+            Err(StateRecordError::Unreadable) => return false,
+            Err(error) => {
+                tracing::error!(%error, "topics, offsets and progress do not follow the log until its next snapshot");
+            }
         }
+        true
     }
 
     fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateRecordError> {
@@ -60,12 +67,16 @@ impl StateLog {
         let is_outdated = inner.snapshot_range.is_none() && !inner.is_kept_detached && from < end;
         let search_from = if is_outdated { 0 } else { from };
         let applied = match self.newest_snapshot(search_from..end) {
-            Some(last) => self.load_snapshot(inner, last, floor..end),
-            None if reloads => Ok(false),
-            None if inner.snapshot_range.is_none() => return Ok(()),
-            None => self.apply_changes(inner, from..end).map(|()| true),
+            Ok(Some(last)) => self.load_snapshot(inner, last, floor..end),
+            Ok(None) if reloads => Ok(false),
+            Ok(None) if inner.snapshot_range.is_none() => return Ok(()),
+            Ok(None) => self.apply_changes(inner, from..end).map(|()| true),
+            Err(error) => Err(error),
         };
-        if applied != Ok(true) {
+        if applied == Err(StateRecordError::Unreadable) {
+            inner.next_queue_offset = from;
+            self.must_reload.fetch_or(reloads, Ordering::AcqRel);
+        } else if applied != Ok(true) {
             self.set_snapshot(inner, None);
         }
         applied.map(drop)
@@ -98,8 +109,10 @@ impl StateLog {
         }
         let mut barriers = Vec::new();
         let has_expired = offsets.start < self.store.min_offset(STATE_TOPIC, 0);
-        let read = self.read(&self.records(offsets), |row, _| {
-            barriers.extend(row.is_barrier().then_some(row));
+        let read = self.records(offsets).and_then(|records| {
+            self.read(&records, |row, _| {
+                barriers.extend(row.is_barrier().then_some(row));
+            })
         });
         // A record that is gone may have ended any of them.
         let is_complete = read.is_ok() && !has_expired;
@@ -112,12 +125,15 @@ impl StateLog {
     }
 
     /// The visible records with these queue offsets.
-    pub(super) fn records(&self, offsets: Range<i64>) -> Vec<StateLogCqUnit> {
+    pub(super) fn records(
+        &self,
+        offsets: Range<i64>,
+    ) -> Result<Vec<StateLogCqUnit>, StateRecordError> {
         let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
         let count = usize::try_from(offsets.end - from).unwrap_or(0);
         let units = self.store.query_consume_queue(STATE_TOPIC, 0, from, count);
-        (from..)
-            .zip(units.unwrap_or_default())
+        Ok((from..)
+            .zip(units?)
             .map(
                 |(queue_offset, (position, size, tags_code))| StateLogCqUnit {
                     queue_offset,
@@ -126,22 +142,25 @@ impl StateLog {
                     tags_code,
                 },
             )
-            .collect()
+            .collect())
     }
 
     /// The last record of the newest snapshot that ends in this range.
-    fn newest_snapshot(&self, offsets: Range<i64>) -> Option<StateLogCqUnit> {
+    fn newest_snapshot(
+        &self,
+        offsets: Range<i64>,
+    ) -> Result<Option<StateLogCqUnit>, StateRecordError> {
         let from = offsets.start.max(self.store.min_offset(STATE_TOPIC, 0));
         let mut end = offsets.end;
         while end > from {
             let start = from.max(end - READ_UNITS as i64);
-            let mut records = self.records(start..end).into_iter();
+            let mut records = self.records(start..end)?.into_iter();
             if let Some(last) = records.rfind(|record| record.is(StateRecordKind::SnapshotEnd)) {
-                return Some(last);
+                return Ok(Some(last));
             }
             end = start;
         }
-        None
+        Ok(None)
     }
 
     /// Calls `each` with every row of these records, and the record's position.
@@ -151,7 +170,7 @@ impl StateLog {
         mut each: impl FnMut(StateLogRow, u64),
     ) -> Result<(), StateRecordError> {
         for record in records {
-            let bytes = self.store.record_at_known(record.phy_offset).ok().flatten();
+            let bytes = self.store.record_at_known(record.phy_offset)?;
             let view = bytes
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok())
@@ -170,7 +189,7 @@ impl StateLog {
         offsets: Range<i64>,
         update: &mut MergedStateChanges,
     ) -> Result<Vec<StateLogCqUnit>, StateRecordError> {
-        let mut records = self.records(offsets.clone());
+        let mut records = self.records(offsets.clone())?;
         if records.len() as i64 != offsets.end - offsets.start {
             return Err(StateRecordError::Damaged);
         }
@@ -193,7 +212,7 @@ impl StateLog {
         let Some(StateLogRow::SnapshotEnd { first, position }) = end_row else {
             return Err(StateRecordError::Damaged);
         };
-        let parts = self.records(first..last.queue_offset + 1);
+        let parts = self.records(first..last.queue_offset + 1)?;
         let Some(head) = parts.first().filter(|head| head.queue_offset == first) else {
             return Ok(false);
         };
@@ -373,13 +392,15 @@ impl StateLog {
 
     /// Detaches the state and lets `change` replace it by a state from elsewhere. `end_offset` is
     /// [`Self::end_offset`] from before that state was fetched. If records have arrived since, they
-    /// may be newer, and nothing happens.
+    /// may be newer, and nothing happens. The same holds for records that cannot be read.
     pub fn detach(&self, end_offset: i64, change: impl FnOnce()) {
         let mut inner = self.inner.lock();
         if self.is_writer.load(Ordering::Acquire) || self.end_offset() != end_offset {
             return;
         }
-        self.catch_up_or_detach(&mut inner);
+        if !self.catch_up_or_detach(&mut inner) {
+            return;
+        }
         self.offsets.set_state_log_offset(end_offset);
         self.set_snapshot(&mut inner, None);
         inner.is_kept_detached = true;

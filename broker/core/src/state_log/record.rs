@@ -9,7 +9,7 @@ use protocol::body::{SetMessageRequestModeRequestBody, TopicConfig};
 use protocol::json;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use store::{LightQueueMap, TimerProgress};
+use store::{LightQueueMap, ReadError, TimerProgress};
 
 use super::interrupted::DueBatchIntent;
 use crate::client::rebalance_lock::QueueLockRow;
@@ -191,6 +191,15 @@ pub enum StateRecordError {
     /// It is not in the log any more, or damaged.
     #[error("a state record is missing or damaged")]
     Damaged,
+    /// A later read may succeed. The store has logged the cause.
+    #[error("the state records in the log cannot be read")]
+    Unreadable,
+}
+
+impl From<ReadError> for StateRecordError {
+    fn from(_: ReadError) -> Self {
+        Self::Unreadable
+    }
 }
 
 /// Encodes rows as they come, as bodies of about `max_body_bytes` bytes with at least one row each.
